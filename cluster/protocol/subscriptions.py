@@ -41,7 +41,7 @@ def read_of(
     track: Track, first: int, selection: Selection, limit: int, *, waits: bool = True, token: str = ""
 ) -> ReadStream | ReadTag | ReadPartition:
     """A local read of the track from `first` on. With `waits`, it is a long poll."""
-    _, _, _, prefix, types, not_types = selection
+    prefix, types, not_types = selection.prefix, selection.types, selection.not_types
     if track.kind == "stream":
         return ReadStream(
             track.name, first, limit, types=types, not_types=not_types, local=True, token=token, waits=waits
@@ -76,4 +76,4 @@ def span_of(page: Page, events: list[Event], first: int, selection: Selection) -
     newest = newest_of(page)
     if not selection.matches_all:  # a node filters only whole chunks
         events = [event for event in events if selection.matches(event)]
-    return Span(first, max(first, page.next_from or newest + 1), newest, events)
+    return Span(first, max(first, page.next_from or newest + 1), newest, events, page.deleted)

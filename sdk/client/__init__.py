@@ -70,6 +70,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
+from allsource.storage.model.notices import Notice
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [
@@ -105,6 +106,7 @@ __all__ = [
     "NoMajority",
     "NoOwner",
     "NotFound",
+    "Notice",
     "OutcomeUnknown",
     "Overloaded",
     "ParkedEvent",

@@ -39,6 +39,11 @@ class BlockingSubscription:
         """The resume point after the last event or batch that was yielded."""
         return self._subscription.cursor
 
+    @property
+    def deleted(self) -> int:
+        """How many deleted events the subscription has passed over."""
+        return self._subscription.deleted
+
     def __iter__(self) -> Iterator[Event]:
         subscription = self._subscription
         while found := self._next():
@@ -57,7 +62,7 @@ class BlockingSubscription:
             # Advance here, not in the loop: Ctrl-C may come between the fetch and the yield.
             track, span = found
             subscription.passed(track, span.next)
-            yield Batch(span.events, subscription.cursor, subscription.is_caught_up)
+            yield subscription.batch_of(span)
 
     def _next(self) -> tuple[Track, Span] | None:
         try:

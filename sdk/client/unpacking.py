@@ -79,6 +79,8 @@ def checked(page: PartitionPage, call: Call) -> PartitionPage:
 
 def _check_runs(runs: Sequence[Run]) -> None:
     raw = 0
+    if runs and not runs[-1].chunk.count and not runs[-1].take:  # a `deletion_summary`
+        runs = runs[:-1]
     for run in runs:
         skip, take, chunk = run.skip, run.take, run.chunk
         count, raw_size, codec = chunk.count, chunk.raw_size, chunk.codec

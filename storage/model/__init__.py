@@ -13,6 +13,7 @@ Modules
     blobs          deprecated predecessors of the functions in `chunks`
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
+    notices        `Notice`: a deletion record as a subscriber sees it
     scavenge       rewrites a log without its deleted data
     priority       which appends a nearly full disk still accepts
     answers        the result types of public calls

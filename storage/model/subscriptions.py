@@ -5,6 +5,7 @@ Each such sequence is a `Track`. A subscription follows one track, or the tracks
 requests the events from some number on, and gets a `Span`: the matching events from `first` up to but
 excluding `next`. A span also covers filtered-out events, so the cursor advances even if the filter never
 matches. Each span starts where the previous one ended, so a gap is always detected (`Span.check`).
+A span counts the deleted events that it covers.
 
 A `Cursor` holds the next number of each track. Subscribers store it as text, which also records the history
 of each track's last event (`history`).
@@ -19,11 +20,13 @@ from typing import Literal, NamedTuple
 
 import msgpack
 
-from allsource.storage.model.arguments import NUMBER_MAX, shown, whole_number
+from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
 from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, check_event_type
 from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
+from allsource.storage.model.notices import Notice, is_record
 from allsource.storage.model.partition import (
+    OWN,
     check_beginning,
     check_stream_id,
     check_tag,
@@ -56,7 +59,8 @@ class Track(NamedTuple):
 
 class Selection(NamedTuple):
     """The events that a subscription selects: one stream, one tag, one partition or everything, filtered by
-    stream `prefix`, `types` (if not empty) and `not_types`."""
+    stream `prefix`, `types` (if not empty) and `not_types`. With `notices`, it also selects the deletion
+    records of the streams with the prefix, whatever the types."""
 
     stream: str = ""
     tag: str = ""
@@ -64,6 +68,7 @@ class Selection(NamedTuple):
     prefix: str = ""
     types: tuple[str, ...] = ()
     not_types: tuple[str, ...] = ()
+    notices: bool = False
 
     def tracks(self, partition_count: int) -> list[Track]:
         """The tracks that hold the selected events. Raises `InvalidRequest` for an unknown partition."""
@@ -77,11 +82,19 @@ class Selection(NamedTuple):
 
     @property
     def matches_all(self) -> bool:
-        """Whether every event of its tracks is wanted."""
+        """Whether a feed supplies every event of its tracks, including deletion records."""
         return not (self.prefix or self.types or self.not_types)
+
+    @property
+    def hides_records(self) -> bool:
+        """Whether its tracks can hold deletion records that the subscriber did not ask for."""
+        return not (self.notices or self.stream or self.tag or self.prefix[:1] == OWN)
 
     def matches(self, event: Event) -> bool:
         """Whether an event of its tracks is wanted."""
+        if self.notices and is_record(event):
+            notice = Notice.of(event)
+            return notice is not None and notice.stream.startswith(self.prefix)
         return (
             event.stream.startswith(self.prefix)
             and (not self.types or event.type in self.types)
@@ -98,6 +111,7 @@ def selection_of(
     not_types: Iterable[str],
     *,
     types_max: int | None = TYPES_MAX,
+    notices: bool = False,
 ) -> Selection:
     """Validate the arguments of a subscription. Raises `InvalidRequest`. A caller that can filter locally
     passes `types_max=None` to allow more types than a node accepts."""
@@ -111,6 +125,11 @@ def selection_of(
         check_tag(tag)
     if prefix is not None:
         check_beginning(prefix, "prefix")
+    if flag("notices", notices) and (stream is not None or tag is not None):
+        raise InvalidRequest(
+            "a subscription to a stream or tag cannot deliver notices, which have no version or tag number;"
+            " subscribe to a prefix, a partition or everything"
+        )
     return Selection(
         stream or "",
         tag or "",
@@ -118,6 +137,7 @@ def selection_of(
         prefix or "",
         types_of("types", types, types_max),
         types_of("not_types", not_types),
+        notices,
     )
 
 
@@ -143,6 +163,9 @@ class Span(NamedTuple):
     next: int
     newest: int
     events: list[Event]
+    deleted: int = 0
+    """How many of its numbers belong to deleted events. With a filter, it may include events that the
+    filter would have excluded, because scavenging removes their names and types."""
 
     @property
     def reaches_the_end(self) -> bool:
@@ -150,19 +173,46 @@ class Span(NamedTuple):
         return self.next > self.newest
 
     def check(self, track: Track, first: int, selection: Selection) -> None:
-        """Raise `Corrupt` unless the span starts at `first`, its events are in order, and it has no gaps if
-        nothing is filtered."""
+        """Raise `Corrupt` unless the span starts at `first`, its events are in order, and, if nothing is
+        filtered, its events and deleted events account for every number."""
         number = first
         if self.first != first or self.next < first:
             raise Corrupt(f"{track}: asked from {first} on, and got {self.first} to before {self.next}")
-        gapless = selection.matches_all
         for event in self.events:
             at = track.number_of(event)
-            if at < number or (gapless and at > number):
+            if at < number:
                 raise Corrupt(f"{track}: event {at} came where {number} was next")
             number = at + 1
-        if number > self.next or (gapless and number < self.next):
+        if number > self.next:
             raise Corrupt(f"{track}: a span up to {self.next} ends with event {number - 1}")
+        absent = self.next - first - len(self.events)
+        if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
+            raise Corrupt(
+                f"{track}: a span from {first} to before {self.next} lacks {absent} events, and reports"
+                f" {self.deleted} as deleted"
+            )
+
+    def split_at_deleted(self, track: Track, selection: Selection) -> list[Span]:
+        """Consecutive spans that each have either events or deleted events. A filter hides where the
+        deleted events are, so all of them are then attributed to the first absent numbers."""
+        if not self.deleted:
+            return [self]
+        pieces: list[Span] = []
+        first = number = self.first
+        events: list[Event] = []
+        left = self.deleted
+        for event in (*self.events, None):
+            at = self.next if event is None else track.number_of(event)
+            if left and at > number:
+                deleted = at - number if selection.matches_all else left
+                pieces += [Span(first, number, self.newest, events)]
+                pieces += [Span(number, at, self.newest, [], deleted)]
+                first, events, left = at, [], left - deleted
+            if event is not None:
+                events.append(event)
+            number = at + 1
+        pieces.append(Span(first, self.next, self.newest, events))
+        return [piece for piece in pieces if piece.next > piece.first]
 
 
 # -- cursors

@@ -8,6 +8,9 @@ Each request names the history that the track follows. When a restore or a force
 another one, the subscription fetches the track's lineage. It continues if everything that it has read still
 exists, and raises `HistoryChanged` if not.
 
+Deleted events are covered and counted like any others (`Span.deleted`). Feeds supply deletion records as
+events, so that coverage stays exact; the subscription removes them unless its selection asks for notices.
+
 Backpressure: tracks stop fetching while more than `HELD_BYTES_MAX` is buffered. Each may still have one
 page in flight.
 """
@@ -26,12 +29,14 @@ from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import (
     AllsourceError,
     Corrupt,
+    EventsDeleted,
     HistoryChanged,
     InvalidRequest,
     Unavailable,
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, common_end, current_history
+from allsource.storage.model.notices import without_records
 from allsource.storage.model.subscriptions import (
     Cursor,
     Selection,
@@ -43,6 +48,7 @@ from allsource.storage.model.subscriptions import (
 from allsource.storage.model.times import as_microseconds
 
 Start: TypeAlias = Literal["beginning", "end"] | datetime
+OnDeleted: TypeAlias = Literal["skip", "raise"]
 
 HELD_BYTES_MAX = 16 << 20
 """The memory limit for events that are fetched but not yet delivered."""
@@ -88,7 +94,8 @@ class Feed(Protocol):
         ...
 
     async def time_at(self, track: Track, number: int) -> int:
-        """When the event of this number was appended, in microseconds since 1970."""
+        """When the first event from this number on that is not deleted was appended, in microseconds since
+        1970. `NUMBER_MAX` if there is none."""
         ...
 
 
@@ -101,6 +108,26 @@ class Batch(NamedTuple):
     caught_up: bool
     """Whether no later events existed when the batch was created."""
 
+    @property
+    def deleted(self) -> int:
+        """How many events this batch passed over because they were deleted before they could be read."""
+        found: int = getattr(self, "_deleted", 0)
+        return found
+
+    def passing_over(self, deleted: int) -> Batch:
+        """The same batch with this count of `deleted` events."""
+        if deleted == self.deleted:
+            return self
+        batch = _BatchWithDeleted(*self)
+        batch._deleted = deleted
+        return batch
+
+
+class _BatchWithDeleted(Batch):
+    """Holds the count outside the tuple, which programs unpack into three names."""
+
+    _deleted: int
+
 
 class Subscription:
     """An ordered, resumable iterator over stored and new events.
@@ -108,6 +135,9 @@ class Subscription:
     Use it in `async with`. Iterate over either the subscription or `batches()`, not both at once. After a
     `break` or a timeout, a new iteration resumes at the cursor. `close` and the end of the block end the
     iteration.
+
+    With `on_deleted="raise"`, the iteration raises `EventsDeleted` when it reaches deleted events. To
+    continue, iterate again, or subscribe after the `cursor` in the error's details.
     """
 
     def __init__(
@@ -118,12 +148,14 @@ class Subscription:
         after: str = "",
         start: Start = "beginning",
         page: int = PAGE_EVENTS,
+        on_deleted: OnDeleted = "skip",
     ) -> None:
         """Start after the cursor `after`, or else at `start`. `page` is the number of events per request.
         Raises `InvalidRequest`."""
         if not isinstance(after, str):
             raise InvalidRequest(f"after must be a cursor, which is a string, not {shown(after)}")
         check_start(start)
+        check_on_deleted(on_deleted)
         if after and start != "beginning":
             raise InvalidRequest("a subscription begins after a cursor, or at a start: give one of them")
         self._feed = feed
@@ -131,6 +163,12 @@ class Subscription:
         self._after = after
         self._page = page
         self._start = start
+        self._raises_on_deleted = on_deleted == "raise"
+        self._reported: Span | None = None
+        """The span for which `EventsDeleted` was raised last."""
+        self.deleted = 0
+        """How many deleted events the subscription has passed over."""
+        self._partition_count = 0
         self._cursor: Cursor = {}
         self._lineages: dict[Track, Lineage] = {}
         """The lineages of the tracks that have forks."""
@@ -155,7 +193,8 @@ class Subscription:
 
     async def __aenter__(self) -> Self:
         self.is_closed = False
-        tracks = self._selection.tracks(self._feed.partition_count)
+        self._partition_count = self._feed.partition_count
+        tracks = self._selection.tracks(self._partition_count)
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
         else:
@@ -220,7 +259,11 @@ class Subscription:
         while found := await self.next_unless_closed():
             track, span = found
             self.passed(track, span.next)
-            yield Batch(span.events, write_cursor(self._cursor, self._lineages), self.is_caught_up)
+            yield self.batch_of(span)
+
+    def batch_of(self, span: Span) -> Batch:
+        """The batch for a span that was just `passed`."""
+        return Batch(span.events, self.cursor, self.is_caught_up).passing_over(span.deleted)
 
     @property
     def is_caught_up(self) -> bool:
@@ -251,7 +294,8 @@ class Subscription:
             first = self._cursor[track]
             if first < span.next:
                 left = [event for event in span.events if track.number_of(event) >= first]
-                return track, span._replace(first=first, events=left)
+                deleted = span.deleted if first == span.first else 0
+                return track, span._replace(first=first, events=left, deleted=deleted)
         self._begun = await self.next_span()
         return self._begun
 
@@ -270,7 +314,13 @@ class Subscription:
             await self._changed.wait()
             if self.is_closed:  # a span that has arrived meanwhile stays after the cursor
                 raise InvalidRequest("this subscription was closed")
-        track, span = self._ready.popleft()
+        track, span = self._ready[0]
+        if span.deleted and self._raises_on_deleted and span is not self._reported:
+            self._reported = span
+            after = write_cursor({**self._cursor, track: span.next}, self._lineages)
+            raise _events_deleted(track, span, after)
+        self._ready.popleft()
+        self.deleted += span.deleted
         self._held -= _size_of(span)
         if self._held <= self.held_bytes_max:
             self._has_capacity.set()
@@ -306,10 +356,11 @@ class Subscription:
                     self._at_end.add(track)
                 else:
                     self._at_end.discard(track)
-                self._held += _size_of(span)
+                for piece in self._deliverable(track, span):
+                    self._held += _size_of(piece)
+                    self._ready.append((track, piece))
                 if self._held > self.held_bytes_max:
                     self._has_capacity.clear()
-                self._ready.append((track, span))
                 self._changed.set()
         except Exception as error:
             self._failure = error
@@ -317,6 +368,14 @@ class Subscription:
             for task in self._tasks:  # buffered spans are delivered first, then the failure
                 if task is not asyncio.current_task():
                     task.cancel()
+
+    def _deliverable(self, track: Track, span: Span) -> list[Span]:
+        """A checked span as the subscriber gets it."""
+        pieces = span.split_at_deleted(track, self._selection) if self._raises_on_deleted else [span]
+        if not self._selection.hides_records:
+            return pieces
+        count = self._partition_count
+        return [one._replace(events=without_records(one.events, track.partition, count)) for one in pieces]
 
     async def _span(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
         """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""
@@ -368,6 +427,17 @@ def _history_changed(track: Track, last: int, end: int | None) -> HistoryChanged
     )
 
 
+def _events_deleted(track: Track, span: Span, after: str) -> EventsDeleted:
+    return EventsDeleted(
+        f"{track}: {span.deleted} event(s) from number {span.first} on were deleted before this subscriber"
+        " read them. To continue, subscribe after the `cursor` in this error's details, or with"
+        ' on_deleted="skip"',
+        count=span.deleted,
+        partition=track.partition,
+        cursor=after,
+    )
+
+
 def _ahead_of_store(track: Track, span: Span) -> Unavailable:
     """The error for a cursor past the end of its track. It is harmless if the replica is only lagging."""
     return Unavailable(
@@ -382,6 +452,12 @@ def check_start(start: object) -> None:
         as_microseconds(start)
     elif start not in ("beginning", "end"):
         raise InvalidRequest(f'start must be "beginning", "end" or a datetime, not {shown(start)}')
+
+
+def check_on_deleted(on_deleted: object) -> None:
+    """Raise `InvalidRequest` unless `on_deleted` is one of its two values."""
+    if on_deleted not in ("skip", "raise"):
+        raise InvalidRequest(f'on_deleted must be "skip" or "raise", not {shown(on_deleted)}')
 
 
 async def first_of(feed: Feed, track: Track, start: Start) -> int:

@@ -1,0 +1,59 @@
+"""Deletion records as readers see them: hidden by default, or delivered as notices."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Literal
+
+from allsource.storage.model.deletions import record_of
+from allsource.storage.model.events import Event
+from allsource.storage.model.partition import DELETIONS, deletions_stream
+
+_stream_of = attrgetter("stream")
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A truncation, deletion or erasure, as a subscription with `notices=True` reports it.
+
+    It describes everything that was removed from the stream so far, so applying it twice is harmless, and
+    the newest notice of a stream replaces all earlier ones.
+    """
+
+    operation: Literal["truncate", "delete", "erase"]
+    stream: str
+    first_version: int
+    """The events below this version are deleted."""
+    erased: tuple[range, ...]
+    """The versions from `first_version` on whose data and metadata are erased."""
+    forever: bool
+    """Whether the stream can never be reopened."""
+
+    @classmethod
+    def of(cls, event: Event) -> Notice | None:
+        """The notice that an event holds, or None for an ordinary event."""
+        if not is_record(event):
+            return None
+        command, state = record_of(event.data, event.metadata)
+        erased = tuple(range(low, high + 1) for low, high in state.erased)
+        return cls(command.operation, command.stream, state.first_version, erased, state.forever)
+
+    def removes(self, version: int) -> bool:
+        """Whether the stream's event with this version is deleted or erased."""
+        return version < self.first_version or any(version in versions for versions in self.erased)
+
+
+def is_record(event: Event) -> bool:
+    """Whether the event is a deletion record."""
+    return event.stream.startswith(DELETIONS)
+
+
+def without_records(events: list[Event], partition: int, partition_count: int) -> list[Event]:
+    """A partition's events without its deletion records. Returns `events` itself if it holds none."""
+    if partition >= partition_count:
+        return events
+    records = deletions_stream(partition, partition_count)
+    if records not in map(_stream_of, events):
+        return events
+    return [event for event in events if event.stream != records]
