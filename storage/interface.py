@@ -21,8 +21,8 @@
   stream's versions and a tag's numbers may skip ahead.
 
 Threads: `sync` runs in a dedicated thread, one call at a time, unless `sync_is_short` allows it on the
-event loop. `checkpoint` also runs in its own thread. All other methods run on the event loop, and must take
-no more than about a millisecond.
+event loop. `checkpoint` and `purge` also run in threads of their own. All other methods run on the event
+loop, and must take no more than about a millisecond.
 
 The argument and result types are in `model.log` and `model.identity`.
 """
@@ -156,6 +156,17 @@ class Storage(Protocol):
         Each of `entries` replaces all stored entries of its indexes. The index rows that it lacks are
         removed (`index_rows.removed_rows`); an event id's row only if it still points there. Like `write`,
         the call is atomic, ordered and visible at once, but not durable. It may use reserved disk space.
+        """
+        ...
+
+    def purge(self, *, complete: bool = True) -> None:
+        """Remove from the files what earlier calls of `rewrite` and `drop` removed from the contents.
+
+        It blocks, so call it in a thread, one call at a time; reads and writes continue meanwhile. After a
+        `complete` purge, those rewrites are durable and no file of the store holds the removed data, except
+        in checkpoints. Otherwise the backend does only what frees space or speeds up reads at a cost
+        proportional to what was removed, which is often nothing. Raises `DiskFull` or `Unavailable` if it
+        can be repeated later, and `StorageFault` if `close` ends it.
         """
         ...
 

@@ -106,6 +106,9 @@ class MemoryStorage:
             self.has_deletions = True
         self._meta.update(meta)
 
+    def purge(self, *, complete: bool = True) -> None:
+        self._check_open()  # there are no files
+
     def sync(self) -> None:
         self._check_open()
         # Pop one by one, because the writing thread may append concurrently.

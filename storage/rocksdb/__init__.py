@@ -13,6 +13,7 @@ Modules
     repair      replaces a column family that has a corrupt file, online
     families    tracks which copy of a column family is active
     reclaim     frees the space of dropped partitions, including blob files
+    purge       removes scavenged data from the files
     checkpoint  copies an open database
     adoption    turns a checkpoint into an independent store
     restoring   builds the data directories of a new cluster from checkpoints

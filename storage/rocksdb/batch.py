@@ -71,6 +71,8 @@ class BatchBuilder:
         """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
         self.needs_deletions = False
+        self.replaced_bytes = 0
+        """The size of the records that `replace` has made obsolete."""
         self._database = database
         self._cache = cache
         self._tail_of = tail_of
@@ -175,6 +177,7 @@ class BatchBuilder:
         delete, prefix = self.batch.delete, keys.partition_prefix(partition)
         while index >= new.first_index:  # point lookups, because a cursor would step over every tombstone
             old.append(self._entry(partition, index))
+            self.replaced_bytes += len(old[-1].record)
             if index < new.index:
                 delete(keys.entry_key(partition, index), self._events)
             index = old[-1].first_index - 1

@@ -14,14 +14,15 @@ Tombstones and the garbage counts are stored in the database, so the work resume
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import accumulate
 from threading import Timer
 
 from rocksdict import BottommostLevelCompaction, CompactOptions
 
+from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import BlobFile, Database
 from allsource.storage.rocksdb.options import BLOB_FILE_BYTES, COMPACTION_BYTES_MAX
@@ -59,6 +60,26 @@ def files_to_collect(files: Sequence[BlobFile], free: int) -> int:
     return sum(size <= free // 2 for size in copied) or sum(size <= free * 0.9 for size in copied[:1])
 
 
+def unshared(files: Sequence[BlobFile]) -> int:
+    """How many of the oldest files no checkpoint links to. Copying others would use space, not free it."""
+    for at, file in enumerate(files):
+        with suppress(FileNotFoundError):  # a compaction has just removed it
+            if file.path.stat().st_nlink > 1:
+                return at
+    return len(files)
+
+
+@contextmanager
+def collecting(database: Database, count: int, total: int) -> Iterator[None]:
+    """Make compactions copy the live entries of the `count` oldest of `total` blob files."""
+    events, cutoff = database.events, min(1.0, (count + 0.5) / total)
+    events.set_options({**_COLLECTING, "blob_garbage_collection_age_cutoff": str(cutoff)})
+    try:
+        yield
+    finally:
+        events.set_options(_NOT_COLLECTING)
+
+
 class Reclaimer:
     """The thread that reclaims space, and its queue of work."""
 
@@ -77,12 +98,33 @@ class Reclaimer:
             with suppress(RuntimeError):  # the main thread has returned; the next start resumes the work
                 self._last = self._thread.submit(self._reclaim, waiting)
 
+    def run(self, task: Callable[[], None]) -> None:
+        """Run `task` in the thread, after the waiting work, and wait for it. It must call `check` often."""
+        try:
+            self._last = future = self._thread.submit(task)
+        except RuntimeError:
+            raise StorageFault("this storage was closed") from None
+        try:
+            future.result()
+        except CancelledError:
+            raise StorageFault("this storage was closed") from None
+        finally:
+            del future  # its exception refers to this frame
+
+    def check(self) -> None:
+        """Raise if no compaction may run now."""
+        if self._is_closing:
+            raise StorageFault("this storage was closed")
+        if self._damage.families:
+            raise Overloaded("a damaged file must be replaced before files can be purged")
+
     def close(self) -> None:
         """Abort the work; the next start resumes it."""
         self._is_closing = True
         if self._last is not None and not self._last.done():
             self._database.abort_compactions()
         self._thread.shutdown(cancel_futures=True)
+        self._last = None
         if self._retry is not None:
             self._retry.cancel()
 
@@ -101,19 +143,13 @@ class Reclaimer:
     def _collect_blobs(self) -> None:
         oldest = None
         while not self._is_closing and has_garbage(files := self._database.blob_files()):
-            count = files_to_collect(files, free_bytes(self._database.path))
-            # Copying a file that a checkpoint links to would use space instead of freeing it.
-            count = next((at for at in range(count) if files[at].path.stat().st_nlink > 1), count)
+            count = unshared(files[: files_to_collect(files, free_bytes(self._database.path))])
             if not count or files[0].path == oldest or keys.EVENTS in self._damage.families:
                 self._retry_later()
                 return
-            oldest, events = files[0].path, self._database.events
-            cutoff = min(1.0, (count + 0.5) / len(files))
-            events.set_options({**_COLLECTING, "blob_garbage_collection_age_cutoff": str(cutoff)})
-            try:
+            oldest = files[0].path
+            with collecting(self._database, count, len(files)):
                 self._compact(keys.EVENTS, None, None)
-            finally:
-                events.set_options(_NOT_COLLECTING)
 
     def _compact(self, family: str, begin: bytes | None, end: bytes | None) -> None:
         # A compaction must not read a corrupt block. `repair` copies only what was not dropped.

@@ -67,6 +67,7 @@ from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
+from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
 
@@ -101,6 +102,10 @@ class RocksStorage:
         self._tails: dict[int, Tail] = {}
         self._heads: HeadCache = Recent(CACHED_HEADS)
         self._last_read: dict[int, _Span] = {}
+        self._last_gap: dict[int, int] = {}
+        """By partition, the last index of the gap that was last searched for."""
+        self._removed_bytes = self._purged_bytes = 0
+        """How much `rewrite` has replaced since the storage was opened, and how much of that is purged."""
         self._holes: dict[int, int] = {}
         """By partition, an index that its log lacked when the database was opened."""
         self.path = directory.path
@@ -228,6 +233,21 @@ class RocksStorage:
             self._allow_deletions()
         self._commit(builder.batch)
         self._last_read.pop(partition, None)
+        self._removed_bytes += builder.replaced_bytes
+
+    @named_faults
+    def purge(self, *, complete: bool = True) -> None:
+        if self._fault is not None:
+            raise self._fault
+        reclaimer = self._reclaimer
+        assert reclaimer is not None, "only a read-only storage has none"
+
+        def task() -> None:
+            removed = self._removed_bytes
+            if Purge(self._database, reclaimer.check, complete=complete).run(removed - self._purged_bytes):
+                self._purged_bytes = removed
+
+        reclaimer.run(task)
 
     def _allow_deletions(self) -> None:
         if not self.has_deletions:
@@ -407,12 +427,19 @@ class RocksStorage:
     def _gap_over(self, partition: int, index: int) -> bytes:
         """The record that stands for an index without a key of its own. Raises `Corrupt` if none does."""
         if self.has_deletions:
+            # A seek steps over the tombstones of the gap's other indexes, so first try the previous result.
+            if (last := self._last_gap.get(partition, 0)) > index and (
+                known := self._record(partition, last)
+            ):
+                with suppress(Corrupt):
+                    check_record(known, partition, index)
+                    return known
             cursor = self._database.events.iter()
             cursor.seek(keys.entry_key(partition, index))
             if cursor.valid():
                 record: bytes = cursor.value()
                 with suppress(Corrupt):
-                    check_record(record, partition, index)
+                    self._last_gap[partition] = check_record(record, partition, index)
                     return record
             cursor.status()
         raise self._missing(partition, index)
