@@ -15,6 +15,9 @@ Modules
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
     notices        `Notice`: a deletion record as a subscriber sees it
     scavenge       rewrites a log without its deleted data
+    retention      retention policies, their JSON form and their stream
+    retention_plan turns the policies into truncations
+    retention_sizes measures the streams under a prefix, for `max_bytes`
     priority       which appends a nearly full disk still accepts
     answers        the result types of public calls
     entry          the log record: one batch of appends

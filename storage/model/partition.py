@@ -34,6 +34,8 @@ DELETIONS = "$deletions/"
 """The prefix of the streams of deletion records, one in each partition (`model.deletions`)."""
 DELETION_MARKS = "$deleted/"
 """The prefix of the marks that point to deletion records."""
+POLICY_STREAM = "$retention"
+"""The stream of the retention policies (`model.retention`). It is hashed like an application's stream."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)
 DOT_SEGMENTS = (".", "..")
 """The names that HTTP clients remove from a URL's path, even if they are percent-encoded (RFC 3986 §5.2.4).
@@ -68,7 +70,7 @@ def is_reserved(stream: str) -> bool:
 
 def is_system_stream(stream: str) -> bool:
     """Whether the store itself uses this stream. Log format 1 let applications use other reserved names."""
-    return stream in _CONTROL_STREAMS or stream.startswith((GROUPS, DELETIONS))
+    return stream in _CONTROL_STREAMS or stream == POLICY_STREAM or stream.startswith((GROUPS, DELETIONS))
 
 
 def may_create_reserved(stream: str, expected: int) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from allsource.storage.model.append import AppendRequest
-from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, DELETIONS, GROUPS
+from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, DELETIONS, GROUPS, POLICY_STREAM
 
 
 class Priority(IntEnum):
@@ -21,7 +21,7 @@ class Priority(IntEnum):
     BOOKKEEPING = 1
     """Marks without events, the streams of consumer groups, and audit records."""
     MEMBERSHIP = 2
-    """Versions of the cluster map, and deletions. Both can end the shortage."""
+    """Versions of the cluster map, deletions and retention policies. Each can end the shortage."""
 
 
 def priority_of(request: AppendRequest) -> Priority:
@@ -30,6 +30,6 @@ def priority_of(request: AppendRequest) -> Priority:
 
 
 def _of_stream(stream: str) -> Priority:
-    if stream == CONTROL_STREAM or stream.startswith(DELETIONS):
+    if stream in (CONTROL_STREAM, POLICY_STREAM) or stream.startswith(DELETIONS):
         return Priority.MEMBERSHIP
     return Priority.BOOKKEEPING if stream == AUDIT_STREAM or stream.startswith(GROUPS) else Priority.EVENTS

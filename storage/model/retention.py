@@ -1,0 +1,197 @@
+"""Retention policies, their JSON form, and the event that stores them.
+
+The newest event of `POLICY_STREAM` holds all policies of a store. That stream hashes to an ordinary
+partition, so checkpoints and backups carry it like any other. If several prefixes match a stream, only the
+policy with the longest prefix applies. No policy applies to a stream whose name begins with `$`.
+
+`retention_plan` turns the policies into truncations.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, fields
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
+from allsource.storage.model.chunks import PLAIN, Chunk, pack_chunks, unpack_chunk
+from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.events import JSON
+from allsource.storage.model.partition import OWN, POLICY_STREAM, check_beginning
+
+POLICIES_SET = "$RetentionSet"
+"""The type of the events in `POLICY_STREAM`. Their data is the JSON form."""
+POLICIES_MAX = 256
+DOCUMENT_BYTES_MAX = 256 << 10
+
+_AGES = {"ms": 10**3, "s": 10**6, "m": 60 * 10**6, "h": 3600 * 10**6, "d": 86_400 * 10**6}
+_SIZES = {
+    "B": 1,
+    **{f"{letter}B": 1000**power for power, letter in enumerate("KMGT", 1)},
+    **{f"{letter}iB": 1024**power for power, letter in enumerate("KMGT", 1)},
+}
+_AMOUNT = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,6})?) ?([A-Za-z]+)")
+
+
+@dataclass(frozen=True)
+class RetentionPolicy:
+    """Limits on the streams whose names begin with `prefix`. An event is deleted when it exceeds any of
+    them. Raises `InvalidRequest`."""
+
+    prefix: str
+    _: KW_ONLY
+    max_age: str | timedelta | None = None
+    """How long an event stays, such as `"30d"`. A `timedelta` is converted to that form."""
+    max_count: int | None = None
+    """How many of its newest events each stream keeps."""
+    max_bytes: int | str | None = None
+    """The uncompressed size of all the streams together, such as `"10GiB"`. The oldest events go first."""
+    wait_for_groups: bool = True
+    """Whether an event stays until the consumer groups that follow its stream have handled it."""
+
+    def __post_init__(self) -> None:
+        check_beginning(self.prefix, "prefix")
+        if self.prefix.startswith(OWN):
+            raise InvalidRequest(f"prefix {self.prefix!r}: retention does not apply to system streams")
+        if isinstance(self.max_age, timedelta):
+            object.__setattr__(self, "max_age", _written_age(self.max_age))
+        if self.max_count is not None:
+            whole_number("max_count", self.max_count)
+        flag("wait_for_groups", self.wait_for_groups)
+        if not any((self.age_us, self.size, self.max_count)):
+            raise InvalidRequest(f"the policy for {self.prefix!r} needs max_age, max_count or max_bytes")
+
+    @property
+    def age_us(self) -> int:
+        """`max_age` in microseconds, or 0."""
+        return 0 if self.max_age is None else _amount("max_age", self.max_age, _AGES, "30d")
+
+    @property
+    def size(self) -> int:
+        """`max_bytes` in bytes, or 0."""
+        if isinstance(self.max_bytes, str):
+            return _amount("max_bytes", self.max_bytes, _SIZES, "10GiB")
+        return 0 if self.max_bytes is None else whole_number("max_bytes", self.max_bytes)
+
+    def as_json(self) -> dict[str, Any]:
+        """The policy's JSON object, without the fields that have their defaults."""
+        values = ((field, getattr(self, field.name)) for field in fields(self))
+        return {field.name: value for field, value in values if value is not field.default}
+
+
+Policies = tuple[RetentionPolicy, ...]
+PolicyArguments = Iterable[RetentionPolicy | Mapping[str, Any]]
+"""What `set_retention` accepts: policies, or their JSON objects."""
+
+_FIELDS = tuple(field.name for field in fields(RetentionPolicy))
+
+
+def _amount(name: str, value: object, units: Mapping[str, int], example: str) -> int:
+    match = _AMOUNT.fullmatch(value) if isinstance(value, str) else None
+    amount = int(Decimal(match[1]) * units.get(match[2], 0)) if match else 0
+    if not 0 < amount <= NUMBER_MAX:
+        raise InvalidRequest(
+            f'{name} must be a positive number with a unit ({", ".join(units)}), such as "{example}",'
+            f" not {shown(value)}"
+        )
+    return amount
+
+
+def _written_age(age: timedelta) -> str:
+    us = -(-age // timedelta(milliseconds=1)) * 1000
+    unit = next(unit for unit in reversed(_AGES) if us % _AGES[unit] == 0)
+    return f"{us // _AGES[unit]}{unit}"
+
+
+def policies_of(given: object) -> Policies:
+    """Validate a list of policies or of their JSON objects. Raises `InvalidRequest`."""
+    if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
+        raise InvalidRequest(f"policies must be a list of policies, not {shown(given)}")
+    found: dict[str, RetentionPolicy] = {}
+    for number, one in enumerate(given):
+        if number == POLICIES_MAX:
+            raise InvalidRequest(f"there can be at most {POLICIES_MAX} retention policies")
+        try:
+            policy = one if isinstance(one, RetentionPolicy) else _policy_of(one)
+        except InvalidRequest as error:
+            raise InvalidRequest(f"policies[{number}]: {error.message}") from None
+        if policy.prefix in found:
+            raise InvalidRequest(f"two policies have the prefix {policy.prefix!r}; combine them")
+        found[policy.prefix] = policy
+    return tuple(found.values())
+
+
+def _policy_of(given: object) -> RetentionPolicy:
+    if not isinstance(given, Mapping):
+        raise InvalidRequest(f"a policy must be an object, not {shown(given)}")
+    for name in given:
+        if name not in _FIELDS:
+            raise InvalidRequest(f"unknown field {shown(name)}; a policy has {', '.join(_FIELDS)}")
+    if "prefix" not in given:
+        raise InvalidRequest('prefix is missing; use "" for all streams')
+    return RetentionPolicy(**given)
+
+
+def encode_policies(policies: Policies) -> bytes:
+    """The JSON form: `{"policies": [...]}`."""
+    return msgspec.json.encode({"policies": [policy.as_json() for policy in policies]})
+
+
+def decode_policies(document: bytes) -> Policies:
+    """Parse the JSON form strictly. Raises `InvalidRequest`."""
+    try:
+        found = msgspec.json.decode(document)
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the policies are not valid JSON: {error}") from None
+    if not isinstance(found, dict) or list(found) != ["policies"]:
+        raise InvalidRequest('expected an object with one field, such as {"policies": []}')
+    return policies_of(found["policies"])
+
+
+def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:
+    """The policy that applies to a stream: the one with the longest matching prefix."""
+    if stream.startswith(OWN):
+        return None
+    matching = (policy for policy in policies if stream.startswith(policy.prefix))
+    return max(matching, key=lambda policy: len(policy.prefix), default=None)
+
+
+def changed_prefixes(old: Policies, new: Policies) -> list[str]:
+    """The prefixes whose policy is added, changed or removed."""
+    return sorted({policy.prefix for policy in set(old) ^ set(new)})
+
+
+# -- the stored event
+
+
+def policy_chunks(policies: Policies, event_id: bytes) -> tuple[Chunk, ...]:
+    """The event that stores the policies in `POLICY_STREAM`."""
+    event = (event_id, POLICIES_SET, encode_policies(policies), b"", JSON)
+    return tuple(pack_chunks([event], compress=False))
+
+
+def policies_in(chunks: Sequence[Chunk]) -> Policies:
+    """Decode and validate an untrusted append to `POLICY_STREAM`. Raises `InvalidRequest`."""
+    try:
+        (chunk,) = chunks
+        if (chunk.count, chunk.codec) != (1, PLAIN) or len(chunk.data) > DOCUMENT_BYTES_MAX:
+            raise ValueError
+        ((_, event_type, data, _, encoding),) = unpack_chunk(chunk)
+        if (event_type, encoding) != (POLICIES_SET, JSON):
+            raise ValueError
+    except (ValueError, Corrupt):
+        raise InvalidRequest(
+            f"stream {POLICY_STREAM!r} is reserved for retention policies; use `set_retention`"
+        ) from None
+    return decode_policies(data)
+
+
+def stored_policies(event_type: str, data: bytes) -> Policies:
+    """The policies in the newest event of `POLICY_STREAM`. An application's event from log format 1 holds
+    none. Raises `InvalidRequest`."""
+    return decode_policies(data) if event_type == POLICIES_SET else ()

@@ -1,0 +1,173 @@
+"""Measures the streams under a prefix for `max_bytes`, and finds the oldest events that exceed it.
+
+The indexes hold no sizes, so `PrefixSize` reads each log entry once, and sums the live events in *segments*
+of consecutive entries. A deletion record marks the segments that it may affect as stale. They are measured
+again only if the total, which is then an upper bound, exceeds the limit.
+
+An event's size is its share of its chunk before compression.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Protocol
+
+from allsource.storage.model.deletions import DeletionView, Records, record_in
+from allsource.storage.model.entry import Entry
+from allsource.storage.model.log import StreamSlice
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for
+
+_STEP_BYTES = 64 << 10
+_SEGMENTS = 32
+"""The approximate number of segments of each partition, when the streams have reached their limit."""
+
+
+class Log(Records, Protocol):
+    """The part of `Storage` that measuring needs."""
+
+    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
+
+    def index_of_position(self, partition: int, position: int) -> int | None: ...
+
+    def slices(
+        self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
+    ) -> list[StreamSlice]: ...
+
+
+@dataclass(slots=True)
+class _Segment:
+    partition: int
+    first_index: int
+    last_index: int = 0
+    last_position: int = 0
+    first_us: int = 0
+    last_us: int = 0
+    size: int = 0
+    is_stale: bool = False
+
+
+class PrefixSize:
+    """The size of the streams to which `policy`, one of `policies`, applies. The generators yield after
+    each short step, and raise `Corrupt`."""
+
+    def __init__(self, store: Log, policies: Policies, policy: RetentionPolicy) -> None:
+        self._store = store
+        self._policies = policies
+        self._policy = policy
+        self._limit = policy.size
+        self._segments: dict[int, list[_Segment]] = {}
+        self._measured: dict[int, int] = {}
+        """The last log index that the segments of each partition account for."""
+
+    @property
+    def total(self) -> int:
+        """The size in bytes. It is exact if it exceeds the limit, and otherwise an upper bound."""
+        return sum(segment.size for segment in self._all())
+
+    @property
+    def times(self) -> tuple[int, int]:
+        """The timestamps of the oldest and the newest event."""
+        every = self._all()
+        return min((s.first_us for s in every), default=0), max((s.last_us for s in every), default=0)
+
+    def measure(self, bounds: Mapping[int, int]) -> Iterator[None]:
+        """Catch up with these partitions, to their commit indexes."""
+        for partition in self._segments.keys() - bounds.keys():
+            del self._segments[partition], self._measured[partition]
+        for partition, bound in bounds.items():
+            yield from self._follow(partition, bound)
+        if self.total > self._limit:
+            for partition, segments in self._segments.items():
+                for segment in segments:
+                    if segment.is_stale:
+                        segment.size, segment.is_stale = (yield from self._size_of(segment)), False
+                self._segments[partition] = [segment for segment in segments if segment.size]
+
+    def cuts(self) -> Generator[None, None, dict[int, int]]:
+        """For each partition, the last position that must go for the newer events to fit the limit."""
+        excess, cuts = self.total - self._limit, {}
+        for segment in sorted(self._all(), key=lambda one: (one.last_us, one.partition, one.last_index)):
+            if excess <= 0:
+                break
+            if segment.size <= excess:
+                cuts[segment.partition] = segment.last_position
+                excess -= segment.size
+                continue
+            for runs in self._runs_of(segment):
+                for position, count, size in runs:
+                    taken = min(count, -(-excess * count // size))
+                    cuts[segment.partition] = position + taken - 1
+                    excess -= size
+                    if excess <= 0:
+                        return cuts
+                yield None
+        return cuts
+
+    def _all(self) -> list[_Segment]:
+        return [segment for segments in self._segments.values() for segment in segments]
+
+    def _follow(self, partition: int, bound: int) -> Iterator[None]:
+        segments = self._segments.setdefault(partition, [])
+        view = DeletionView(self._store, partition, bound)
+        full = self._limit // (_SEGMENTS * self._store.partition_count)
+        for entries in self._pages(partition, self._measured.setdefault(partition, 0) + 1, bound):
+            for entry in entries:
+                self._note_deletions(entry, segments)
+                if size := sum(size for _, _, size in self._runs(entry, view)):
+                    if not segments or segments[-1].size + size > full:
+                        segments.append(_Segment(partition, entry.index, first_us=entry.timestamp_us))
+                    last = segments[-1]
+                    last.last_index, last.last_position = entry.index, entry.next_position - 1
+                    last.last_us, last.size = entry.timestamp_us, last.size + size
+            self._measured[partition] = min(bound, entries[-1].index)
+            yield
+
+    def _note_deletions(self, entry: Entry, segments: list[_Segment]) -> None:
+        for placed in entry.placed():
+            if not (placed.part.stream.startswith(DELETIONS) and placed.part.chunks):
+                continue
+            command, state = record_in(entry.chunks(placed)[0])
+            if policy_for(self._policies, command.stream) is not self._policy:
+                continue
+            version = max(1, state.first_version - 1, *(high for _, high in state.erased[-1:]))
+            found = self._store.slices(entry.partition, command.stream, version, forward=True, slices_max=1)
+            for segment in segments:
+                if found and segment.first_index > found[0].index:
+                    break
+                segment.is_stale = True
+
+    def _size_of(self, segment: _Segment) -> Generator[None, None, int]:
+        total = 0
+        for runs in self._runs_of(segment):
+            total += sum(size for _, _, size in runs)
+            yield
+        return total
+
+    def _runs_of(self, segment: _Segment) -> Iterator[list[tuple[int, int, int]]]:
+        view = DeletionView(self._store, segment.partition, self._measured[segment.partition])
+        for entries in self._pages(segment.partition, segment.first_index, segment.last_index):
+            yield [run for entry in entries for run in self._runs(entry, view)]
+
+    def _pages(self, partition: int, first: int, last: int) -> Iterator[list[Entry]]:
+        while first <= last and (entries := self._store.entries(partition, first, last, _STEP_BYTES)):
+            yield entries
+            first = entries[-1].index + 1
+
+    def _runs(self, entry: Entry, view: DeletionView) -> Iterator[tuple[int, int, int]]:
+        """The first position, count and size of each run of the policy's live events in an entry."""
+        for placed in entry.placed():
+            part = placed.part
+            if not part.chunks or policy_for(self._policies, part.stream) is not self._policy:
+                continue
+            state, version = view.state_of(part.stream), part.first_version
+            offset = placed.first_position - version
+            for head in part.chunks:
+                versions = range(version, version + head.count)
+                version += head.count
+                if not state.blanks(versions[0], versions[-1]):
+                    yield offset + versions[0], head.count, head.raw_size
+                elif versions[-1] >= state.first_version:
+                    share = max(1, head.raw_size // head.count)
+                    yield from ((offset + one, 1, share) for one in versions if not state.blanks(one, one))
