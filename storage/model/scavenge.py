@@ -90,6 +90,16 @@ def progress_of(store: Store, partition: int) -> Progress:
     return Progress() if stored is None else msgspec.msgpack.decode(stored, type=Progress)
 
 
+def rewritten_as_of(store: Store, partition: int) -> int:
+    """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
+    this index may lack the records that justify a rewrite."""
+    return int(store.get_meta(_bound_key(partition)) or 0)
+
+
+def _bound_key(partition: int) -> str:
+    return f"rewritten-as-of/{partition}"
+
+
 class Scavenge:
     """One run over a partition's log up to the committed index `bound`.
 
@@ -218,7 +228,7 @@ class Scavenge:
                     entry = _joined(entry, self._entry(entry.index + 1)) or entry
             merged.append(entry)
         if merged:
-            self._store.rewrite(self._partition, merged, {})
+            self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % self._bound})
 
     def _save(self, progress: Progress) -> None:
         if progress != self.progress:
