@@ -23,7 +23,7 @@ from allsource.storage.files.cut import read_cut
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.format import Format, read_format
 from allsource.storage.files.restoring import check_empty, claim_to_restore, restored
-from allsource.storage.model.entry import Entry, decode_entry
+from allsource.storage.model.entry import Entry, decode_entry, make_gap
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
 from allsource.storage.model.history import RESTORING_HISTORY
@@ -218,14 +218,24 @@ class Restoring:
                     f"entry {index} of partition {partition} is damaged in each checkpoint that has it;"
                     " name a checkpoint of another node, too, or take another one"
                 )
+            if found[-1].index > end:
+                raise InvalidRequest(
+                    f"partition {partition} was scavenged beyond the checkpoints' cut; restore all their"
+                    " events (--all-events)"
+                )
+            if (
+                found[0].first_index < index
+                and found[0].first_position <= position <= found[0].next_position
+            ):
+                found[0] = make_gap(found[0], index, position)  # another checkpoint supplied its beginning
             for entry in found:
-                if (entry.index, entry.first_position) != (index, position) or entry.term < term:
+                if (entry.first_index, entry.first_position) != (index, position) or entry.term < term:
                     raise Corrupt(
                         f"the checkpoints do not agree about entry {index} of partition {partition}:"
                         " one of them comes from a cluster that was recovered by force; use only"
                         " checkpoints from one side of that recovery"
                     )
-                index, term, position = index + 1, entry.term, entry.next_position
+                index, term, position = entry.index + 1, entry.term, entry.next_position
             yield found
 
 

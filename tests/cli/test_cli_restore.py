@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
+from allsource.storage.model.deletions import state_at, truncation
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.model.forced import RESTORED
@@ -27,9 +29,10 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb import keys, restoring
 from allsource.storage.rocksdb.restoring import Place, Restoring
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.storage.contract import check_equal
+from tests.storage.contract import P, check_equal
 from tests.storage.logs import LogModel
 from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.storage.scavenge_contract import ALWAYS, A, Writer, check_lookups
 
 PARTITIONS = 2
 OLD = "8d3cd1f0-2f4e-4f6b-9f9a-3a4a8f2c1d10"
@@ -369,3 +372,29 @@ def test_backups_from_before_and_after_a_recovery_are_not_mixed(
     before, after = checkpoint(tmp_path / "a", (5, commit)), recovered_checkpoint(tmp_path / "b")
     assert (restore(file, before, after) == 0) is is_prefix
     assert (file.parent / "n1").exists() is is_prefix
+
+
+def test_a_restore_continues_inside_the_gap_of_another_checkpoint(tmp_path: Path) -> None:
+    whole, sparse = (open_rocks(tmp_path / name, partition_count=8) for name in ("whole", "sparse"))
+    for storage in (whole, sparse):
+        for partition in set(range(8)) - {P}:
+            storage.write(
+                [PartitionWrite(partition, HardState(3, "", 2), None, log_of(partition, 1).entries)]
+            )
+    writer = Writer(sparse)
+    for _ in range(12):
+        writer.write(writer.request(A))
+    whole.write([PartitionWrite(P, HardState(1, "", 5), None, writer.entries()[:5])])
+    writer.remove(truncation(A, 11))
+    writer.scavenge(ALWAYS)
+    for storage in (whole, sparse):
+        storage.checkpoint(storage.path.with_suffix(".checkpoint"))
+        storage.close()
+    with Restoring([tmp_path / "whole.checkpoint", tmp_path / "sparse.checkpoint"]) as restore:
+        restore._copies[P].reverse()  # as if the beginning of the longer log were corrupt
+        list(restore.run([Place("n1", tmp_path / "new")], OLD, [["n1"]] * 8))
+    with closing(RocksStorage(claim_existing(tmp_path / "new"))) as storage:
+        assert storage.has_deletions
+        check_lookups(storage)
+        assert (storage.entries_at(P, [7])[0].first_index, storage.head(P, A).version) == (6, 12)
+        assert state_at(storage, P, A)[0].first_version == 11
