@@ -6,6 +6,7 @@
 - `sections` reads and writes export files, plain or zstd.
 - `source` reads a file or a pipe as text, with bounded read-ahead.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
+- `foreign` finds the stream, type and time in other programs' objects (pure).
 - `storing` appends imported events in order, once, at their original versions.
 - `progress` reports progress on standard error.
 """

@@ -1,7 +1,7 @@
 """Turns the objects that `import` reads into events with ids. Pure.
 
 An object is a line as `export` writes it, of which only `stream`, `type` and `data` are required, or a
-CloudEvent. `EventReader.read` takes the object's fields, so other formats only need to rename theirs.
+CloudEvent. `foreign` renames the fields of other formats.
 
 An event without an id gets a hash of its content and of the previous such id in its stream. So the same
 input always gives the same ids, and two equal lines get different ones. The chain is per stream because an
@@ -25,6 +25,7 @@ from allsource.cli.event_fields import (
     string_in,
 )
 from allsource.cli.records import Place, Record
+from allsource.cli.transfer.foreign import FieldNames, time_in
 from allsource.cli.transfer.lines import Stored
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
@@ -39,7 +40,7 @@ _ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
 _KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *_ORIGIN))
 _NO_ID = bytes(16)
 _NOT_STORED = {
-    "timestamp": "events get the time of the import",
+    "timestamp": "events get the time of the import without --keep-times",
     "partition": "the stream's name determines the partition",
     "tag": "a tag is the {part} of the stream's name",
     "tag_number": "the cluster numbers the events of a tag",
@@ -54,10 +55,20 @@ class EventReader:
     """Reads the events of one input, in order. `repeated` counts the events that it listed again.
     `warn` is called once for each way in which the input may not mean what is stored."""
 
-    def __init__(self, warn: Callable[[str], object] = lambda _: None) -> None:
+    def __init__(
+        self,
+        warn: Callable[[str], object] = lambda _: None,
+        *,
+        names: FieldNames | None = None,
+        keep_times: bool = False,
+    ) -> None:
         self.repeated = 0
         self._warn = warn
+        self._names = names
+        self._keep_times = keep_times
         self._unreported = dict(_NOT_STORED)
+        if keep_times:
+            del self._unreported["timestamp"]
         self._versions: dict[str, int] | None = {}
         """The last version of recent streams; None once a wrong order was reported."""
         self._last_ids: dict[str, bytes] = {}
@@ -66,8 +77,10 @@ class EventReader:
 
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
-        if "specversion" in fields:
-            found = _cloud_event(record)
+        if self._names is not None and not in_export:
+            fields = self._names.renamed(record, fields)
+        elif "specversion" in fields:
+            found = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             # A redelivery may have other attributes, such as `traceparent`.
             return self._once(found, hash((found.event.type, found.event.data)))
         check_keys(fields, _REQUIRED, _KEYS)
@@ -75,13 +88,16 @@ class EventReader:
         check_stream_id(stream)
         id_ = id_in(fields)
         event = event_of(fields, id_ or self._derived_id(stream, fields), was_stored=in_export)
-        found = Stored(stream, _version(fields), event, record.place)
+        found = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
         new = found if in_export or id_ is None else self._once(found, hash(event))
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
+
+    def _time_in(self, fields: Fields, key: str) -> int:
+        return time_in(fields, key) if self._keep_times else 0
 
     def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
         for key in [key for key in self._unreported if key in fields]:

@@ -96,6 +96,8 @@ class Stored(NamedTuple):
     """Its original version; 0 if the line has none."""
     event: NewEvent
     place: Place = Place(0)
+    timestamp_us: int = 0
+    """The time to store it with; 0 for the time of the import."""
 
 
 _raw = msgspec.json.Decoder(msgspec.Raw)

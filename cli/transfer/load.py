@@ -33,6 +33,7 @@ from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.events import EventReader
+from allsource.cli.transfer.foreign import FieldNames
 from allsource.cli.transfer.lines import Header, Stored, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.source import ReadAhead, text_of
@@ -54,22 +55,42 @@ from allsource.storage.model.partition import partition_of
 @click.option(
     "--partial", is_flag=True, help="Accept an export that was filtered, split or cut on purpose."
 )
-def load(target: Target, file: Path, behind: bool, again: bool, partial: bool) -> int:
+@click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
+@click.option("--stream", metavar="FIELD", help="The field of foreign JSON that names the stream.")
+@click.option("--type", "type_", metavar="FIELD", help="The field of foreign JSON that has the event type.")
+@click.option("--time", metavar="FIELD", help="The field that has the time. Implies --keep-times.")
+def load(
+    target: Target,
+    file: Path,
+    behind: bool,
+    again: bool,
+    partial: bool,
+    keep_times: bool,
+    stream: str | None,
+    type_: str | None,
+    time: str | None,
+) -> int:
     """Import events from an export or other JSON.
 
     FILE holds JSON objects, one after the other or in an array, and may be compressed with gzip or zstd.
     `-` is standard input. An object is a CloudEvent whose subject names its stream, or has the keys
-    "stream", "type" and "data", and optionally "metadata" and "id". Unknown keys are an error.
+    "stream", "type" and "data", and optionally "metadata" and "id". Unknown keys are an error. For the
+    objects of other programs, name their fields with --stream, --type and --time.
 
-    Events keep their ids, types, data, metadata and order, and get new timestamps. Exported events keep
-    their versions if their stream was empty. The import is idempotent, also without ids: if it was
-    interrupted or the file has grown, run it again.
+    Events keep their ids, types, data, metadata and order, and by default get new timestamps. Exported
+    events keep their versions if their stream was empty. The import is idempotent, also without ids: if it
+    was interrupted or the file has grown, run it again.
 
     The import fails if an export is cut off or lacks lines, unless you pass --partial. It stops at a stream
     that has other events than the export, unless you pass --behind. Other input, and an export that was
     filtered by type or time, is always appended after the existing events.
     """
-    command = Import(behind=behind, again=again, partial=partial)
+    given = {"stream": stream, "type": type_, "timestamp": time}
+    paths = {key: path for key, path in given.items() if path is not None}
+    if paths and keep_times:
+        paths.setdefault("timestamp", "timestamp")
+    names, keep_times = FieldNames(paths) if paths else None, keep_times or time is not None
+    command = Import(behind=behind, again=again, partial=partial, keep_times=keep_times, names=names)
     with _opened(file) as opened:
         try:
             run_loop(command.run(target, opened))
@@ -97,12 +118,24 @@ def _opened(file: Path) -> Iterator[BufferedReader]:
 class Import:
     """One run of `import`."""
 
-    def __init__(self, *, behind: bool, again: bool, partial: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        behind: bool,
+        again: bool,
+        partial: bool = False,
+        keep_times: bool = False,
+        names: FieldNames | None = None,
+    ) -> None:
         self.progress = ProgressLine("imported")
         self._behind = behind
         self._again = again
         self._partial = partial
-        self._reader = EventReader(lambda warning: note(f"allsource: {warning}"))
+        self._reader = EventReader(
+            lambda warning: note(f"allsource: {warning}"), names=names, keep_times=keep_times
+        )
+        self._uses_marks = not partial and not keep_times
+        """Moving a mark gives its partition the current time."""
         self._completeness = Completeness()
         self._part: _Part | None = None
         self._new = 0
@@ -185,7 +218,7 @@ class Import:
         partitions = len((await client.cluster())["partitions"])
         whole = header is not None and header.whole_streams and not self._partial
         part = _Part(header, Storing(client, partitions, whole=whole, behind=self._behind))
-        if header is not None and not self._partial and other_bytes(header) == record.text + b"\n":
+        if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = _ImportMark(client, header.export, partitions)
             part.imported = await part.mark.read(again=self._again)

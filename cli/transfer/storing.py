@@ -35,6 +35,7 @@ from allsource.client import (
 )
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.partition import is_reserved, partition_of
+from allsource.storage.model.times import as_datetime, rfc3339
 
 APPEND_EVENTS_MAX = 1000
 """Each event may be for a different stream, and an append names at most 1,024 streams."""
@@ -79,6 +80,8 @@ class Storing:
         self._passed: set[int] = set()
         """Hashes of stored events that a search has passed, and that later searches may start after."""
         self._reserved: dict[str, str] = {}
+        self._latest: dict[int, Stored] = {}
+        """By partition, the last event that brought its own time."""
         self._waits = False
 
     async def store(self, events: Iterable[Stored]) -> None:
@@ -88,12 +91,27 @@ class Storing:
         for one in events:
             if is_reserved(one.stream):
                 one = one._replace(stream=await self._name_for_reserved(one.stream))
-            by_partition.setdefault(partition_of(one.stream, self._partitions), []).append(one)
+            partition = partition_of(one.stream, self._partitions)
+            if one.timestamp_us:
+                self._check_time(partition, one)
+            by_partition.setdefault(partition, []).append(one)
         done = await asyncio.gather(
             *map(self._store_partition, by_partition.values()), return_exceptions=True
         )
         if errors := [error for error in done if error is not None]:
             raise min(errors, key=lambda error: getattr(error, "details", {}).get("line", 0))
+
+    def _check_time(self, partition: int, one: Stored) -> None:
+        """Reject the whole batch if its times decrease, so that the sorted file can still be imported."""
+        before = self._latest.get(partition, one)
+        if one.timestamp_us < before.timestamp_us:
+            error = InvalidRequest(
+                f"its time {rfc3339(one.timestamp_us)} is before that of {before.place}, which is also in"
+                f" partition {partition}. Times never decrease in a partition: sort the input by time, or"
+                " import it with new times"
+            )
+            raise _at_line(one, error)
+        self._latest[partition] = one
 
     async def _name_for_reserved(self, stream: str) -> str:
         """Where a format-1 stream with a reserved name goes. No client can create such a stream,
@@ -120,7 +138,10 @@ class Storing:
         """Append the missing events, in one request if the size limit allows."""
         while events:
             try:
-                done = await self._retrying(self._client.append_many, self._parts(events), timeout_s=CALL_S)
+                timestamp = as_datetime(events[0].timestamp_us) if events[0].timestamp_us else None
+                done = await self._retrying(
+                    self._client.append_many, self._parts(events), timestamp=timestamp, timeout_s=CALL_S
+                )
             except (InvalidRequest, AccessDenied) as error:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
@@ -331,7 +352,7 @@ def _stream(one: Stored) -> str:
 
 def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:
     """Split a partition's events into appends, in order. An event whose version does not follow its
-    stream's previous one starts a new append."""
+    stream's previous one, or that has another time, starts a new append."""
     some: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0
@@ -340,6 +361,7 @@ def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored
         before = versions.get(one.stream)
         if some and (
             len(some) >= APPEND_EVENTS_MAX
+            or one.timestamp_us != some[0].timestamp_us
             or size + weight > APPEND_BYTES_MAX
             or (before is not None and not _follows(before, one.version, whole=whole))
         ):

@@ -871,6 +871,10 @@ class MultiRaft:
         """The index of the next entry of a hosted partition."""
         return self.groups[partition].log.last_index + 1
 
+    def last_timestamp_us(self, partition: int) -> int:
+        """The timestamp of the last entry of a hosted partition."""
+        return self.groups[partition].log.last_timestamp_us
+
     def acknowledged_by(self, peer: str) -> list[LogEnd]:
         """The last index that the peer has acknowledged in each partition that this node leads.
 

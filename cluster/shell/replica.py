@@ -143,6 +143,7 @@ class Replica:
         self.entry_term = core.entry_term
         self.lineage = core.lineage
         self.next_index = core.next_index
+        self.last_timestamp_us = core.last_timestamp_us
         self.propose: Callable[[int, Sequence[NewAppend], int], Entry] = core.propose
 
     @property

@@ -30,6 +30,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.grants import Rights, Role
 from allsource.node.admission.users import User
+from allsource.storage.model.append import TIME_MARK
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.groups import group_owning, owner_of_mark
@@ -79,7 +80,10 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
         elif "{" in stream and (tag := tag_of(stream)) and not rights.append_tags.covers(tag):
             return MissingGrant("append", "tag", tag)
     for mark in request.marks:
-        if not rights.consume.covers(owner := owner_of_mark(mark.name)):
+        if mark.name == TIME_MARK:
+            if "admin" not in rights.roles:
+                return MissingGrant("admin")
+        elif not rights.consume.covers(owner := owner_of_mark(mark.name)):
             return MissingGrant("consume", "mark or group", owner)
     return None
 

@@ -123,6 +123,7 @@ class Driver(Generic[_W]):
         self.entry_term = self.replica.entry_term
         self.lineage = self.replica.lineage
         self.next_index = self.replica.next_index
+        self.last_timestamp_us = self.replica.last_timestamp_us
         self.propose = self.replica.propose
         self.commit_index = self.replica.commit_index
         self.hosts = self.replica.hosts

@@ -160,11 +160,14 @@ class BlockingClient:
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        timestamp: datetime | None = None,
         timeout_s: float | None = None,
     ) -> AppendResult:
         """See `Client.append_many`."""
         return self._write(
-            self._client.append_many(parts, expected_tag=expected_tag, marks=marks, timeout_s=timeout_s)
+            self._client.append_many(
+                parts, expected_tag=expected_tag, marks=marks, timestamp=timestamp, timeout_s=timeout_s
+            )
         )
 
     def move_marks(

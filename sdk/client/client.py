@@ -59,7 +59,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config import compat
 from allsource.storage.model import deletions
 from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.append import append_part, deletion_request, partition_of_append
+from allsource.storage.model.append import append_part, deletion_request, partition_of_append, with_time
 from allsource.storage.model.arguments import flag, seconds, whole_number
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, Events, new_event_id
@@ -67,6 +67,7 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import stream_of_group
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.subscriptions import selection_of
+from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
@@ -253,16 +254,22 @@ class Client:
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        timestamp: datetime | None = None,
         timeout_s: float | None = None,
     ) -> AppendResult:
         """Append atomically to several streams of one partition (with the same `{tag}`).
 
         `parts` has a `StreamAppend`, or `(stream, events, expected_version)`, for each stream. The other
         arguments are as in `append`.
+
+        `timestamp` replaces the leader's time, to import history. It needs the role `admin`, and must lie
+        between the partition's newest timestamp and now.
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         packed = arguments.packed_parts(parts, compress=self._compress)
         request = arguments.append_of(packed, expected_tag, marks)
+        if timestamp is not None:
+            request = with_time(request, max(0, as_microseconds(timestamp)))
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)

@@ -78,6 +78,8 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 
+TIME_MARK = "$time"
+"""See `with_time`."""
 MARKS_MAX = 1024
 """Marks that one append may move."""
 STREAMS_MAX = 1024
@@ -235,6 +237,19 @@ def deletion_in(request: AppendRequest) -> Deletion | None:
     if len(request.parts) > 1 or request.marks or part.expected != ANY or request.expected_tag != ANY:
         raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
     return command_in(part.chunks)
+
+
+def with_time(request: AppendRequest, timestamp_us: int) -> AppendRequest:
+    """The request, asking the leader to give its events this timestamp. The time travels as a reserved
+    mark, which a leader that cannot honour it rejects."""
+    return request._replace(marks=(*request.marks, Mark(TIME_MARK, timestamp_us, 0)))
+
+
+def without_time(request: AppendRequest) -> AppendRequest:
+    """The inverse of `with_time`. Any other request is returned as it is."""
+    if request.marks and request.marks[-1].name == TIME_MARK and request.parts:
+        return request._replace(marks=request.marks[:-1])
+    return request
 
 
 def partition_of_append(request: AppendRequest, partition_count: int) -> int:

@@ -36,6 +36,7 @@ from allsource.storage.model.append import (
     check_append,
     check_append_in_steps,
     decide,
+    without_time,
 )
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
@@ -50,6 +51,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
+from allsource.storage.model.times import rfc3339
 
 RUN_US = 10_000
 """Approximate time limit of one run. An append costs from 20 us to, with thousands of events, 10 ms, and
@@ -82,6 +84,8 @@ class Proposer(Confirmer, Protocol):
     def next_index(self, partition: int) -> int:
         """The index that the next proposed entry will have."""
         ...
+
+    def last_timestamp_us(self, partition: int) -> int: ...
 
     def propose(self, partition: int, appends: Sequence[NewAppend], timestamp_us: int) -> Entry: ...
 
@@ -208,8 +212,7 @@ class Batcher:
                 break
             contexts = self._queue.drain(min(slots, at_once))
         for backlog in self._open:
-            if backlog.is_open:
-                self._propose(backlog)
+            self._propose_open(backlog, self._timestamp_us)
         self._open.clear()
         proposed = self._responder.pending_count - pending_before
         self._rate.served(drained - proposed, self._responder.unanswered(), self._now)
@@ -231,7 +234,7 @@ class Batcher:
         if self._checking is None or self._checking[0] is not context:
             request, own = context.request, self._allows_reserved or context.partition == self._control
             assert isinstance(request, AppendRequest)
-            self._checking = context, check_append_in_steps(request, self._limits, own=own)
+            self._checking = context, check_append_in_steps(without_time(request), self._limits, own=own)
         steps, end = self._checking[1], self._now_us() + SHARED_RUN_US
         try:
             while self._now_us() < end:
@@ -262,6 +265,7 @@ class Batcher:
             return
         request = context.request
         assert isinstance(request, AppendRequest)
+        request = without_time(request)
         pending_us = self._rate.wait_us(self._responder.pending_count)
         if pending_us and self._now + pending_us > context.deadline_us:  # its outcome would be unknown
             self._responder.refuse(context, _too_late(context, pending_us))
@@ -303,7 +307,10 @@ class Batcher:
                 if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._allows_reserved:
                     self._responder.refuse(context, dot_segment_refused(part.stream))
                     return
-            self._join(backlog, decision, context)
+            if request is context.request:
+                self._join(backlog, decision, context)
+            else:
+                self._propose_with_time(backlog, decision, context)
         elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):
                 self._responder.again(backlog, decision.place, context)
@@ -362,12 +369,30 @@ class Batcher:
         else:
             self._reject_or_retry(context, refusal)
 
+    def _propose_with_time(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
+        """Propose an append that brings its own timestamp. It needs an entry for itself."""
+        request, partition = context.request, context.partition
+        assert isinstance(request, AppendRequest)
+        if backlog.is_open and not self._propose(backlog):
+            self._retry(context)
+            return
+        timestamp_us, newest_us = request.marks[-1].position, self._core.last_timestamp_us(partition)
+        if not max(newest_us, 1) <= timestamp_us <= self._timestamp_us:
+            self._responder.refuse(context, _out_of_order(partition, timestamp_us, newest_us))
+            return
+        self._join(backlog, new, context)
+        self._propose_open(backlog, timestamp_us)
+
+    def _propose_open(self, backlog: PendingAppends, timestamp_us: int) -> None:
+        if backlog.is_open:
+            self._propose(backlog, timestamp_us)
+
     def _is_proposed(self, backlog: PendingAppends, index: int) -> bool:
         """Make sure that the entry at `index` is proposed, because a response depends on it. Returns False
         if it is the open batch and can no longer be proposed."""
         return not backlog.is_open or index < backlog.index or self._propose(backlog)
 
-    def _propose(self, backlog: PendingAppends) -> bool:
+    def _propose(self, backlog: PendingAppends, timestamp_us: int = 0) -> bool:
         """Propose the open batch. Returns False if the partition was given up or handed over in the
         meantime. Then nothing was written, and all its appends are retried."""
         core, partition = self._core, backlog.view.partition
@@ -378,7 +403,7 @@ class Batcher:
                 self._retry(context)
             return False
         appends, contexts = backlog.close()
-        entry = core.propose(partition, appends, self._timestamp_us)
+        entry = core.propose(partition, appends, timestamp_us or self._timestamp_us)
         for context in contexts:
             context.out = True
         backlog.pending.append(Proposed(entry, contexts))
@@ -439,6 +464,17 @@ def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:
     request = context.request
     assert isinstance(request, AppendRequest)
     return pressure if pressure.applies_to(request) else None
+
+
+def _out_of_order(partition: int, timestamp_us: int, newest_us: int) -> InvalidRequest:
+    fault = "it is in the future"
+    if timestamp_us < max(newest_us, 1):
+        fault = f"partition {partition} has reached {rfc3339(newest_us)}, and its times never decrease"
+    return InvalidRequest(
+        f"cannot keep the time {rfc3339(timestamp_us)}: {fault}; nothing was written",
+        partition=partition,
+        reason="time_out_of_order",
+    )
 
 
 def _too_late(context: RequestContext, wait_us: int) -> QueueFull:

@@ -1,0 +1,110 @@
+"""`allsource import` with original times, and with the JSON of other programs."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from allsource.cli.transfer.foreign import time_in
+from allsource.client import InvalidRequest, NewEvent
+from allsource.cluster.protocol.requests import AppendRequest
+from allsource.node.admission.authorization import refusal
+from allsource.node.admission.grants import Grant
+from allsource.node.admission.users import User
+from allsource.storage.model.append import append_part, with_time
+from allsource.testing.node import MemoryNode
+from tests.cli.test_cli_import import Commands, cli, event, lines
+
+__all__ = ["cli"]
+
+THEN = datetime(2021, 3, 4, 5, 6, 7, tzinfo=UTC)
+
+
+def dated(*seconds, stream="s"):
+    return [event(one, stream, timestamp=(THEN + timedelta(seconds=one)).isoformat()) for one in seconds]
+
+
+def test_times_are_kept_and_a_repeated_import_adds_nothing(cli):
+    text = lines(*dated(0, 1, 1, 5), *dated(2, stream="other"))
+    for _ in range(2):
+        assert cli.load(text, "--keep-times")[0] == 0
+    assert [(one.timestamp - THEN).total_seconds() for one in cli.events()] == [0, 1, 1, 5]
+    with cli.node.blocking_client() as client:
+        assert len(client.read_stream("s", as_of=THEN + timedelta(seconds=1)).events) == 3
+        client.append("s", NewEvent.json("T"))
+    assert cli.events()[-1].timestamp.year > THEN.year
+
+
+def test_an_export_keeps_its_times_in_every_partition(cli, tmp_path, capsys):
+    with MemoryNode() as node, node.blocking_client() as client:
+        for number in range(150):
+            client.append(f"s{number % 120}", NewEvent.json("T", number))
+        original = sorted(client.scan())
+        assert Commands(node, tmp_path, capsys)("export", tmp_path / "export")[0] == 0
+    assert cli("import", tmp_path / "export", "--keep-times")[0] == 0
+    with cli.node.blocking_client() as client:
+        assert sorted(client.scan()) == original
+
+
+def test_unsorted_input_changes_nothing(cli):
+    status, printed = cli.load(lines(*dated(5, 3)), "--keep-times")
+    assert (status, "line 2" in printed, "sort" in printed, cli.events()) == (1, True, True, [])
+
+
+@pytest.mark.parametrize(("seconds", "says"), [(0, "never decrease"), (10**10, "future")])
+def test_a_time_that_the_partition_cannot_take_is_an_error(cli, seconds, says):
+    assert cli.load(lines(event("now")))[0] == 0
+    status, printed = cli.load(lines(*dated(seconds)), "--keep-times")
+    assert (status, "line 1" in printed, says in printed, cli.data()) == (1, True, True, ["now"])
+
+
+def test_an_event_without_a_time_is_an_error(cli):
+    status, printed = cli.load(lines(event(0)), "--keep-times")
+    assert (status, "--time" in printed, cli.events()) == (1, True, [])
+
+
+def test_only_an_admin_may_choose_the_time():
+    request = AppendRequest((append_part("s", NewEvent.json("T"), "any"),))
+    writer = User("writer", grants=(Grant(frozenset({"append", "consume"})),))
+    admin = User("admin", grants=(*writer.grants, Grant(frozenset({"admin"}))))
+    assert refusal(writer, request) is None
+    assert refusal(writer, with_time(request, 1)).details["role"] == "admin"
+    assert refusal(admin, with_time(request, 1)) is None
+
+
+def test_a_foreign_object_becomes_the_data_as_it_is_written(cli):
+    line = b'{"order": {"id": 7}, "kind": "Paid", "at": 1614834367000, "total": 1.50, "id": 3}'
+    assert cli.load(line + b"\n" + line, "--stream", "order.id", "--type", "kind", "--time", "at")[0] == 0
+    assert [(one.type, one.data, one.timestamp) for one in cli.events("7")] == [("Paid", line, THEN)] * 2
+
+
+def test_the_other_keys_of_a_foreign_event_keep_their_meaning(cli):
+    text = lines({"streamId": "s", "eventType": "Paid", "data": {"total": 5}, "metadata": {"by": "card"}})
+    assert cli.load(text, "--stream", "streamId", "--type", "eventType")[0] == 0
+    assert [(one.json(), one.metadata_json()) for one in cli.events()] == [({"total": 5}, {"by": "card"})]
+
+
+def test_a_missing_field_names_its_line_and_the_fields_that_exist(cli):
+    status, printed = cli.load(lines({"who": "s", "type": "T"}), "--stream", "whom")
+    assert (status, "line 1" in printed, "'whom'" in printed, "who, type" in printed) == (
+        1,
+        True,
+        True,
+        True,
+    )
+
+
+@pytest.mark.parametrize(
+    "raw",
+    ['"2021-03-04T07:06:07+02:00"', '"2021-03-04 05:06:07"', "1614834367", "1614834367.0",
+     '"1614834367000"', "1614834367000000", "1614834367000000000"],
+)  # fmt: skip
+def test_a_time_is_a_text_or_a_unix_time_in_any_unit(raw):
+    assert time_in({"t": raw.encode()}, "t") == THEN.timestamp() * 10**6
+
+
+@pytest.mark.parametrize(
+    "raw", ["null", "0", "-5", "20210304", '"NaN"', '"04/03/2021"', '"1969-01-01"', "1e99", "{}"]
+)
+def test_an_ambiguous_or_impossible_time_is_rejected(raw):
+    with pytest.raises(InvalidRequest):
+        time_in({"t": raw.encode()}, "t")
