@@ -26,6 +26,7 @@ from allsource.cluster.membership.addresses import AddressBook, Endpoint
 from allsource.cluster.membership.changes import members_of
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.certificate_names import CertificateSubject
+from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig, Hello
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.incarnations import LogEnd
@@ -44,6 +45,7 @@ from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
 from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.bootstrap.migrated import founding_map_for
 from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.peer_events import PeerEvents
@@ -53,6 +55,7 @@ from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers
+from allsource.node.http.cluster import OldNodeCheck
 from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.guards import Hosts
 from allsource.node.http.listener import ListenerLimits
@@ -72,8 +75,10 @@ from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import Faults, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.node.requests.read.pages import Pages
 from allsource.node.status import shared
 from allsource.storage.interface import Storage
+from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
 from allsource.storage.model.identity import Identity
 from allsource.storage.open import open_storage
@@ -155,6 +160,7 @@ def build_node(
     if obsolete:
         bootstrap.ignore(obsolete)
     _check_join_state(bootstrap)
+    formats = MemberFormats(bootstrap, storage, log)
     trail = AuditTrail(
         node_id,
         lambda: participation.member.service.submit if participation.member is not None else None,
@@ -181,6 +187,7 @@ def build_node(
         node_id, members_of(settings), lambda: bootstrap.map, lambda peer: links.reached_at(peer)
     )
     participation.view.locate = address_book.locate
+    participation.view.format_of = formats.format_of
     insecure = InsecureCallers(clocks.steady, partial(_log_insecure_call, ClientErrorLog(log)))
     participation.view.insecure_callers = insecure
     incarnation_check = IncarnationCheck(
@@ -233,8 +240,19 @@ def build_node(
         is_connected=lambda peer: links.reached_at(peer) is not None,
         has_no_events=has_no_events,
     )
+
+    def refuse(peer: str, error: ProtocolError) -> None:
+        """Close the connections with a peer, so that it must pass a handshake again."""
+        server.look_again(lambda node, replica_id: error if node == peer else None)
+        links.set_members({node: at for node, at in bootstrap.addresses.items() if node != peer})
+        links.set_members(bootstrap.addresses)
+
+    def look(pages: Pages, commit: int) -> None:
+        origins.look(pages, commit)
+        formats.look(refuse)
+
     map_store = MapStore(
-        lambda: bootstrap.map, remember=remember, left=left, look=origins.look, locate=address_book.locate
+        lambda: bootstrap.map, remember=remember, left=left, look=look, locate=address_book.locate
     )
     joining = Joining(
         [
@@ -267,6 +285,7 @@ def build_node(
                 seed=int.from_bytes(os.urandom(8), "big"),
                 are_shared=shares.compete,
                 tag_bytes_of=lambda user: accounts.limits_of(user).tag_bytes,
+                deletion_refusal=formats.deletion_refusal,
             )
         ),
         log,
@@ -280,6 +299,7 @@ def build_node(
         address_book,
         incarnation_check,
         origins,
+        formats,
         peer_events,
         dials_with,
     )
@@ -291,7 +311,14 @@ def build_node(
         if users is not None
         else NativeHandler(participation),
         _acceptor(
-            settings, identity, bootstrap, address_book, incarnation_check, origins, users or NoUsers()
+            settings,
+            identity,
+            bootstrap,
+            address_book,
+            incarnation_check,
+            origins,
+            formats,
+            users or NoUsers(),
         ),
         *native_at,
         on_peer=dialled_by,
@@ -324,6 +351,7 @@ def build_node(
             users,
             audit,
             Admission(shares, accounts, clocks.steady, instruments.refused),
+            partial(formats.check_newcomer, peers=links),
         ),
         *http_at,
         limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
@@ -423,6 +451,7 @@ def _http_app(
     users: UsersWatcher | None,
     audit: Audit,
     admission: Admission,
+    check_old_node: OldNodeCheck,
 ) -> web.Application:
     limits = settings.limits
     checkpoints = Checkpoints(
@@ -472,6 +501,7 @@ def _http_app(
         founding_id=participation.view.founding_id,
         insecure=participation.view.insecure_callers if transition_of(settings) else None,
         counts_plain=settings.tls.is_optional,
+        check_old_node=check_old_node,
     )
     app[COMPACT_RETRIES] = settings.http.compact_retries
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
@@ -485,6 +515,7 @@ def _acceptor(
     address_book: AddressBook,
     memory: IncarnationCheck,
     origins: Origins,
+    formats: MemberFormats,
     users: KnownUsers,
 ) -> AcceptorConfig:
     limits = settings.limits
@@ -508,6 +539,8 @@ def _acceptor(
         origins=origins,
         deprecated_client_keys=settings.deprecated_client_keys,
         compiled=loading.is_used(),
+        formats=formats,
+        log_format=FORMAT_WITH_DELETIONS,
     )
 
 
@@ -518,6 +551,7 @@ def _build_links(
     address_book: AddressBook,
     memory: IncarnationCheck,
     origins: Origins,
+    formats: MemberFormats,
     peer_events: PeerEvents,
     certificates: NodeCertificates | None,
 ) -> PeerLinks:
@@ -532,6 +566,7 @@ def _build_links(
             origins=origins,
             previous_secret=settings.previous_secret,
             listens_at=(me.host, me.port, me.http_port),
+            formats=formats,
         ),
         peer_events,
         alternatives=address_book.alternatives,

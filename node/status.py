@@ -107,6 +107,8 @@ class NodeStatus:
         """Returns the cluster's founding id, or an empty string while it is unknown."""
         self.locate: Callable[[MapMember], Endpoint] = Endpoint.of
         """Returns the endpoint at which a member listens, which may differ from the one in the map."""
+        self.format_of: Callable[[str], int | None] = lambda node: None
+        """Returns the newest log format that a member can read, if that is known."""
         self.insecure_callers = InsecureCallers()
         """The callers that this node accepts only in a transitional mode."""
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
@@ -157,6 +159,7 @@ class NodeStatus:
             "clock_warnings": member.clock_watch.warnings() if member is not None else [],
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
+            "has_deletions": self._storage.has_deletions,
             **self._recently_stored(),
             "nodes": [self._node(one) for one in newest.members],
             "partitions": [self._partition(newest, p) for p in range(newest.partitions)],
@@ -175,6 +178,7 @@ class NodeStatus:
             "damaged": list(member.core.damaged.get(node_id, ())) if member is not None else [],
             "incarnation": self._incarnations.get(node_id, 0),
             "compiled": self._compiled.get(node_id),
+            "log_format": self.format_of(node_id),
             "address": written_address(at.host, at.port),
             "http_address": written_address(at.host, at.http_port),
         }

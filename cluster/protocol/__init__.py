@@ -14,6 +14,7 @@
   handshake_frames   the handshake's frames and their MACs
   incarnations       detects a peer that started from an outdated data directory
   origin             identifies which founding of the cluster a node belongs to
+  log_formats        tells peers which log format each member can read
   access_token       users' access tokens
   user_proof         authenticates a client by secret, token or certificate
   certificate_names  the node and user identities in certificates

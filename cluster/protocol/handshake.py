@@ -23,7 +23,7 @@ act as a peer. A client may instead authenticate as a user, with an access token
 
 Peers also challenge each other about the earlier starts that they remember. A data directory that does not
 know such a start is an outdated copy, and is rejected (`incarnations`). Each side also names the founding
-of the cluster that it belongs to (`origin`).
+of the cluster that it belongs to (`origin`), and the log formats that the members can read (`log_formats`).
 
 Each side is a pure state machine: payloads in, payloads out, and `ProtocolError` to reject. The caller
 supplies the nonces. The handshake authenticates the start of a connection and does not encrypt what follows
@@ -70,9 +70,11 @@ from allsource.cluster.protocol.incarnations import (
     check_replica,
 )
 from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, Role
+from allsource.cluster.protocol.log_formats import FormatCheck, NoFormatCheck
 from allsource.cluster.protocol.origin import NoOriginCheck, Origin, OriginCheck
 from allsource.cluster.protocol.payload import malformed, unpack
 from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers, OpenedProof, open_proof
+from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.identity import Identity
 
 
@@ -110,6 +112,8 @@ class Welcome:
     """For a peer: the acceptor's current start."""
     compiled: bool | None = None
     """For a peer: whether the acceptor runs compiled code; None if it did not say."""
+    log_format: int = FORMAT
+    """For a client: the newest log format that the acceptor knows. Deletion needs format 3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +135,7 @@ class DiallerConfig:
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
     listens_at: tuple[str, int, int] | None = None
     """A peer's own host, port and HTTP port, so that the acceptor can dial back."""
+    formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
 
     @classmethod
     def client(cls, secret: str, *, cluster_id: str = "", name: str = "") -> DiallerConfig:
@@ -165,6 +170,9 @@ class AcceptorConfig:
     """Further keys that prove the role client."""
     compiled: bool | None = field(default=None, kw_only=True)
     """Whether this node runs compiled code, which peers report in their status."""
+    formats: FormatCheck = field(default_factory=NoFormatCheck, repr=False, kw_only=True)
+    log_format: int = field(default=FORMAT, kw_only=True)
+    """The newest log format that this node knows, which clients are sent."""
 
     def keys_of(self, role: Role) -> list[str]:
         """The keys that prove the role, the newest first."""
@@ -261,6 +269,7 @@ class DiallerHandshake:
             body.addresses,
             body.peer.start if body.peer is not None else None,
             body.compiled,
+            body.log_format,
         )
         if body.peer is None:
             config.origins.check_acceptor(body.node_id, Origin(body.founding_id, {}))
@@ -282,9 +291,10 @@ class DiallerHandshake:
         if origin is None or peer.origin is None:
             # Otherwise the acceptor refuses: it must see our origin to learn that it was wiped.
             check_replica(acceptor.node_id, peer.start.replica_id, asked)
+        config.formats.check(acceptor.node_id, peer.start, peer.formats or {})
         identity = IdentityBody(
             me.node_id,
-            _peer_part(me, memory, origin),
+            _peer_part(me, memory, origin, config.formats),
             _answer(memory, acceptor.remembers.get(me.node_id, 0)),
             asked.incarnation if asked is not None else 0,
             config.listens_at,
@@ -299,6 +309,7 @@ class DiallerHandshake:
         self._config.origins.check_acceptor(met.welcome.node_id, met.peer.origin)
         check_history(met.welcome.node_id, met.asked, read_accepted(frame))
         _meet(self._config.memory, met.welcome.node_id, met.peer, met.asked)
+        self._config.formats.learn(met.peer.start, met.peer.formats or {})
         return met.welcome
 
 
@@ -371,10 +382,11 @@ class AcceptorHandshake:
             config.partition_count,
             config.limits,
             dict(config.founders if is_peer and config.founders else config.addresses),
-            _peer_part(me, config.memory, config.origins.origin()) if is_peer else None,
+            _peer_part(me, config.memory, config.origins.origin(), config.formats) if is_peer else None,
             {peer: start.incarnation for peer, start in self._remembered_starts.items()},
             "" if is_peer else config.origins.welcome_client(),
             config.compiled,
+            config.log_format,
         )
         hello = None
         if not is_peer:
@@ -440,7 +452,9 @@ class AcceptorHandshake:
         check_replica(body.node_id, start.replica_id, asked)
         check_history(body.node_id, asked, body.answer)
         config.origins.check_founder(body.node_id, body.peer.origin)
+        config.formats.check(body.node_id, start, body.peer.formats or {})
         _meet(config.memory, body.node_id, body.peer, asked)
+        config.formats.learn(start, body.peer.formats or {})
         accepted = self._transcript.seal(self._key, (Kind.ACCEPTED, _answer(config.memory, body.asks)))
         hello = Hello(self._version, PEER, opening.channel, body.node_id, start, listens_at=body.listens_at)
         return AcceptorStep(accepted, hello)
@@ -454,10 +468,11 @@ _UNKNOWN = {
 """The messages for a wrong key. They do not reveal whether a user exists."""
 
 
-def _peer_part(me: Identity, memory: Memory, origin: Origin | None) -> PeerPart:
+def _peer_part(me: Identity, memory: Memory, origin: Origin | None, formats: FormatCheck) -> PeerPart:
     nonce = memory.nonce_of(me.incarnation)
     assert nonce is not None, "a start is written down before the first handshake"
-    return PeerPart(Start(me.replica_id, me.incarnation, nonce), tuple(memory.log_ends()), origin)
+    start = Start(me.replica_id, me.incarnation, nonce)
+    return PeerPart(start, tuple(memory.log_ends()), origin, formats.reports())
 
 
 def _answer(memory: Memory, number: int) -> bytes:

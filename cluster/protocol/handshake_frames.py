@@ -19,8 +19,10 @@ from typing import Any, NamedTuple
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import START_NONCE_BYTES, LogEnd, Start
 from allsource.cluster.protocol.kinds import BEAT, CLIENT, DATA, PEER, Channel, Kind, Role
+from allsource.cluster.protocol.log_formats import Reports, read_reports
 from allsource.cluster.protocol.origin import Origin
 from allsource.cluster.protocol.payload import check_uints, malformed, pack, unpack
+from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.printable import printable
 
 VERSION_MIN = 2
@@ -93,11 +95,16 @@ class PeerPart(NamedTuple):
     log_ends: tuple[LogEnd, ...]
     origin: Origin | None = None
     """None from a node of commit 103af6a."""
+    formats: Reports | None = None
+    """The log formats that the members can read. None from a node of commit 103af6a."""
 
     def listed(self) -> list[Any]:
         """The array that WELCOME and IDENTITY carry."""
         told = [*self.start, [list(end) for end in self.log_ends]]
-        return told if self.origin is None else [*told, self.origin.listed()]
+        origin = None if self.origin is None else self.origin.listed()
+        if self.formats:
+            return [*told, origin, {replica: list(report) for replica, report in self.formats.items()}]
+        return told if origin is None else [*told, origin]
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,10 +124,14 @@ class WelcomeBody:
     """For clients; a peer finds it in `peer`."""
     compiled: bool | None = None
     """For peers: whether the acceptor runs compiled code. None from a node of commit 103af6a."""
+    log_format: int = FORMAT
+    """For clients: the newest log format that the acceptor knows."""
 
     def listed(self) -> tuple[Any, ...]:
         limits = {f.name: getattr(self.limits, f.name) for f in fields(self.limits)}
         told = (Kind.WELCOME, self.cluster_id, self.node_id, self.partition_count, limits, self.addresses)
+        if self.peer is None and self.log_format != FORMAT:
+            return (*told, self.founding_id, self.log_format)
         if self.peer is None:
             return (*told, self.founding_id) if self.founding_id else told
         to_peer = (*told, self.peer.listed(), dict(self.remembers))
@@ -298,7 +309,12 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
         {_name(node): _read_address(address) for node, address in addresses.items()},
     )
     if role == CLIENT:
-        return replace(body, founding_id=_name(more[0])) if more and type(more[0]) is str else body
+        match more:
+            case [str(founding_id), int(log_format), *_]:
+                return replace(body, founding_id=_name(founding_id), log_format=log_format)
+            case [str(founding_id), *_]:
+                return replace(body, founding_id=_name(founding_id))
+        return body
     match more:
         case [list(peer), dict(remembers), *later]:
             numbers = {_name(node): number for node, number in remembers.items()}
@@ -348,7 +364,8 @@ def _read_peer(listed: list[Any]) -> PeerPart:
             if len(nonce) != START_NONCE_BYTES:
                 raise malformed(f"the nonce of a start has {START_NONCE_BYTES} bytes")
             start = Start(_named(replica_id), incarnation, nonce)
-            return PeerPart(start, tuple(_read_log_end(end) for end in ends), _read_origin(more))
+            formats = read_reports(more[1]) if len(more) > 1 else None
+            return PeerPart(start, tuple(_read_log_end(end) for end in ends), _read_origin(more), formats)
     raise malformed("a peer must send its replica id, its start and the ends of its logs")
 
 

@@ -20,7 +20,7 @@ from allsource.config.schema import Limits
 from allsource.node.http.admission import Admission
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
-from allsource.node.http.cluster import Controller, cluster_routes
+from allsource.node.http.cluster import Controller, OldNodeCheck, cluster_routes
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
@@ -75,6 +75,7 @@ def make_app(
     proxies: Proxies | None = None,
     insecure: InsecureCallers | None = None,
     counts_plain: bool = False,
+    check_old_node: OldNodeCheck | None = None,
 ) -> web.Application:
     """Build the application.
 
@@ -83,6 +84,7 @@ def make_app(
     - `answered` is called with the status of each response.
     - `checkpoints` enables `/v1/checkpoints`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
+    - `check_old_node` decides whether a node of release 103af6a may join.
     - `hosts` are the accepted `Host` names.
     - `callers` authenticates requests; without it, no credential is required.
     - `admission` applies per-user limits and fair queueing.
@@ -102,7 +104,7 @@ def make_app(
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)
     if secrets:
-        routes += cluster_routes(secrets, controller, audit)
+        routes += cluster_routes(secrets, controller, audit, check_old_node)
     routes += _own_routes(metrics_render, readiness)
     told = [f"{route.method} {_PATTERN.sub('}', route.path)}" for route in routes]
     routes += _described(told, limits, partitions, proxies, requires_auth=callers is not None)

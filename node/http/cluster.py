@@ -29,6 +29,7 @@ from aiohttp import web
 
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
+from allsource.cluster.protocol.log_formats import FORMAT_HEADER
 from allsource.config.fields import fields_of
 from allsource.config.schema import NODES_MAX, NodeSettings
 from allsource.node.admission.users import WITH_CLUSTER_SECRET
@@ -45,6 +46,8 @@ CHANGE_BYTES_MAX = 64 << 10
 """Twice the size of fifteen members with the longest allowed names."""
 
 Change = Callable[[ClusterMap], ClusterMap]
+OldNodeCheck = Callable[[str], Awaitable[None]]
+"""Raises `UpgradeRequired` if this node, which runs release 103af6a, must not join."""
 
 
 class Controller(Protocol):
@@ -124,7 +127,10 @@ _Body = TypeVar("_Body", bound=msgspec.Struct)
 
 
 def cluster_routes(
-    secrets: Sequence[str], controller: Callable[[], Controller | None], audit: Audit
+    secrets: Sequence[str],
+    controller: Callable[[], Controller | None],
+    audit: Audit,
+    check_old_node: OldNodeCheck | None = None,
 ) -> list[web.RouteDef]:
     """The five routes. `secrets` holds the cluster secret and, during a rotation, the previous one.
     `controller` returns None until this node has joined."""
@@ -142,6 +148,11 @@ def cluster_routes(
     def post(
         name: str, kind: type[_Body], act: Callable[[Controller, _Body], Awaitable[ClusterMap]]
     ) -> Any:
+        async def change(request: web.Request, joined: Controller, asked: _Body) -> ClusterMap:
+            if isinstance(asked, Newcomer) and check_old_node and FORMAT_HEADER not in request.headers:
+                await check_old_node(asked.id)
+            return await act(joined, asked)
+
         async def handle(request: web.Request) -> web.Response:
             Query(request)
             body = await read_body(request, CHANGE_BYTES_MAX)
@@ -156,7 +167,7 @@ def cluster_routes(
                 user = WITH_CLUSTER_SECRET
             asked = body.decoded(kind)
             what = f"{name} {_affected_members(asked)}"
-            done = act(present(), asked)
+            done = change(request, present(), asked)
             found = await audited(audit, request, what, done, user=user, repeats=name == "join")
             return _answer(request, found)
 

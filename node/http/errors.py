@@ -37,6 +37,7 @@ from allsource.storage.model.errors import (
     StreamDeleted,
     TooLarge,
     Unavailable,
+    UpgradeRequired,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -62,6 +63,7 @@ STATUS_OF = {
     EventIdConflict: 409,
     StreamDeleted: 410,
     EventsDeleted: 410,
+    UpgradeRequired: 409,
     CheckpointExists: 409,
     CheckpointsUnsupported: 501,
     NotOwner: 503,

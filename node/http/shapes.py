@@ -189,6 +189,10 @@ class NodeView(TypedDict):
     compiled: Annotated[
         bool | None, Meta(description="Whether the member runs compiled code. Null if it has not said so.")
     ]
+    log_format: Annotated[
+        int | None,
+        Meta(description="The newest log format that the member reads. Deletion needs 3. Null if unknown."),
+    ]
     address: str
     http_address: str
 
@@ -243,6 +247,9 @@ class ClusterView(TypedDict):
     clock_warnings: list[str]
     replication_factor: int
     map_version: int
+    has_deletions: Annotated[
+        bool, Meta(description="Whether this node's store has had deletions, which 103af6a cannot read.")
+    ]
     stored_bytes: _Count
     nodes: list[NodeView]
     partitions: list[PartitionView]

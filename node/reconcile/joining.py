@@ -22,10 +22,12 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.protocol.log_formats import FORMAT_HEADER
 from allsource.cluster.sockets.http import connector, first_result, why_no_response
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
 from allsource.storage.concurrency.background import keep_running
+from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
@@ -86,6 +88,7 @@ class Joining:
 
     async def _ask_one(self, session: aiohttp.ClientSession, address: str) -> ClusterMap | None:
         headers = signed_headers(self._secret, "POST", JOIN_PATH, self._body)
+        headers[FORMAT_HEADER] = str(FORMAT_WITH_DELETIONS)
         try:
             async with session.post(
                 f"{self._scheme}://{address}{JOIN_PATH}",

@@ -47,6 +47,7 @@ from allsource.node.requests.routing.parking import Parking
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.interface import Storage
+from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
 from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionState
@@ -116,6 +117,8 @@ class ReplicaContext(NamedTuple):
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
     """How many bytes a user may store under one tag."""
+    deletion_refusal: Callable[[], AllsourceError | None] = lambda: None
+    """Why no record of log format 3 may be written now (`MemberFormats.deletion_refusal`)."""
 
     def turns(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
@@ -330,6 +333,7 @@ def _build_requests(
         turns=context.turns(RETRIES_US),
         in_flight_max=max(settings.limits.queue_capacity, IN_FLIGHT_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
+        deletion_refusal=context.deletion_refusal,
     )
     return service, batcher
 

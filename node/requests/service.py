@@ -57,6 +57,7 @@ from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overl
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.partition import (
+    DELETIONS,
     check_beginning,
     check_name,
     check_own_stream,
@@ -95,10 +96,12 @@ class Service:
         turns: Scheduler,
         in_flight_max: int,
         held_bytes_max: int,
+        deletion_refusal: Callable[[], AllsourceError | None] = lambda: None,
     ) -> None:
         """`describe` builds the response to `GET /v1/cluster`. `turns` limits how many retries start in one
         loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
-        flight."""
+        flight. `deletion_refusal` returns why deletions are not allowed now."""
+        self.deletion_refusal = deletion_refusal
         self._router = router
         self._decide = router.decide
         self._batcher = batcher
@@ -162,6 +165,11 @@ class Service:
                 partition = partition_of_append(request, self._partition_count)
                 if partition == self._partition_count and not (own or forwarded):
                     check_own_stream(request.parts[0].stream)
+                if request.parts and request.parts[0].stream.startswith(DELETIONS):
+                    refusal = self.deletion_refusal()
+                    if refusal is not None:
+                        self._refuse_at_once(refusal, reply)
+                        return
             else:
                 partition = partition_of_read(request, self._partition_count)
                 min_index = parse_token(request.token, partition)

@@ -66,6 +66,7 @@ from allsource.storage.model.errors import (
     StreamDeleted,
     TooLarge,
     Unavailable,
+    UpgradeRequired,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -127,6 +128,7 @@ __all__ = [
     "TooLarge",
     "Unavailable",
     "UnreadableAnswer",
+    "UpgradeRequired",
     "WrongExpectedTag",
     "WrongExpectedVersion",
     "tls_context",

@@ -16,6 +16,7 @@
     │   ├── NotFound              the stream does not exist
     │   ├── StreamDeleted         the stream was deleted forever
     │   ├── EventsDeleted         events were deleted before this reader reached them
+    │   ├── UpgradeRequired       some nodes run a version without this feature
     │   ├── CheckpointsUnsupported this storage backend cannot create checkpoints
     │   ├── NotOwner              this node does not lead the partition; `owner` names the leader
     │   └── Unavailable           a temporary condition; retry later
@@ -219,6 +220,12 @@ class EventsDeleted(Rejected):
     """Events were deleted before this reader reached them. `details["count"]` is their number."""
 
     code = "events_deleted"
+
+
+class UpgradeRequired(Rejected):
+    """Some nodes run a version without this feature. `details["nodes"]` lists those that are known."""
+
+    code = "upgrade_required"
 
 
 class NotOwner(Rejected):

@@ -1,0 +1,66 @@
+"""Tells peers which log format each member can read.
+
+Deletion records, rewritten entries and gaps have log format 3, which release 103af6a cannot read. In a
+handshake, each peer sends what it knows about every member, so that a node also learns about members that
+are down. A peer that sends nothing reads format 2. `node.bootstrap.member_formats` stores the reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol
+
+from allsource.cluster.protocol.incarnations import Start
+
+FORMAT_HEADER = "X-Allsource-Log-Format"
+"""The HTTP header with the format of a node that asks to join. 103af6a rejects unknown body fields."""
+
+
+class Report(NamedTuple):
+    """The newest log format that a data directory's process could read in one of its starts."""
+
+    incarnation: int
+    log_format: int
+
+
+Reports = Mapping[str, Report]
+"""By replica id."""
+
+
+def read_reports(value: Any) -> dict[str, Report]:
+    """Decode untrusted reports. Anything else is ignored, and so counts as not reported."""
+    found = {}
+    for replica_id, report in value.items() if type(value) is dict else ():
+        match replica_id, report:
+            case str(), [int(incarnation), int(log_format), *_]:
+                found[replica_id] = Report(incarnation, log_format)
+    return found
+
+
+class FormatCheck(Protocol):
+    """What a node's handshakes need to exchange log formats."""
+
+    def reports(self) -> Reports:
+        """What this node knows about the members, itself included."""
+        ...
+
+    def check(self, peer: str, start: Start, reports: Reports) -> None:
+        """Raise `ProtocolError` if the peer cannot read this node's log."""
+        ...
+
+    def learn(self, start: Start, reports: Reports) -> None:
+        """Store the reports of an accepted peer."""
+        ...
+
+
+class NoFormatCheck:
+    """A `FormatCheck` that reports nothing and accepts every peer."""
+
+    def reports(self) -> Reports:
+        return {}
+
+    def check(self, peer: str, start: Start, reports: Reports) -> None:
+        pass
+
+    def learn(self, start: Start, reports: Reports) -> None:
+        pass

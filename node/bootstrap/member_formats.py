@@ -1,0 +1,152 @@
+"""Keeps deletion records away from members that cannot read them.
+
+Until a store has deletions, a node of release 103af6a may be a member, and blocks all deletion. From then
+on, such a node is refused instead. What each member could read at its newest known start is stored, so a
+member that is down does not block deletion if it was upgraded before it stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+import msgspec
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.membership.changes import is_awaited
+from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.incarnations import Start
+from allsource.cluster.protocol.log_formats import Report, Reports, read_reports
+from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Result
+from allsource.node.bootstrap.join_state import Bootstrap, Meta
+from allsource.node.replica.exit import end_for_failed_sync
+from allsource.node.requests.routing.forwarding import Peers
+from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
+from allsource.storage.model.errors import AllsourceError, DiskFull, UpgradeRequired
+from allsource.storage.model.identity import Identity
+
+ASK_TIMEOUT_MS = 1_000
+_KEY = "log_formats"
+
+
+class Store(Meta, Protocol):
+    """The part of `Storage` that this module uses."""
+
+    @property
+    def identity(self) -> Identity: ...
+
+    @property
+    def has_deletions(self) -> bool: ...
+
+
+class MemberFormats:
+    """A node's implementation of `cluster.protocol.log_formats.FormatCheck`."""
+
+    def __init__(self, bootstrap: Bootstrap, store: Store, log: FilteringBoundLogger) -> None:
+        self._bootstrap = bootstrap
+        self._store = store
+        self._log = log
+        self._me = me = store.identity
+        self._known = read_reports(msgspec.json.decode(store.get_meta(_KEY) or b"{}"))
+        self._known[me.replica_id] = Report(me.incarnation, FORMAT_WITH_DELETIONS)
+        self._had_deletions = store.has_deletions
+
+    def deletion_refusal(self) -> UpgradeRequired | None:
+        """Why this node must not write a record of log format 3 now, or None if it may."""
+        if self._store.has_deletions:
+            return None
+        members = [one.id for one in self._bootstrap.map.members if not is_awaited(one)]
+        outdated = [node for node in members if (self.format_of(node) or FORMAT) < FORMAT_WITH_DELETIONS]
+        if not outdated:
+            return None
+        return UpgradeRequired(
+            "deletion needs a version that supports it on every member, and these members have not been "
+            f"seen running one: {', '.join(outdated)}. Upgrade and start them, or remove them from the "
+            "cluster. Nothing was removed",
+            nodes=outdated,
+        )
+
+    def format_of(self, node: str) -> int | None:
+        """The newest log format that a member read at its last known start, or None if that is unknown."""
+        report = self._known.get(self._replica_of(node))
+        met = self._bootstrap.remembered().get(node)
+        if report is None or (met is not None and met.incarnation > report.incarnation):
+            return None  # this node ran 103af6a when it met that start
+        return report.log_format
+
+    def _replica_of(self, node: str) -> str:
+        if node == self._me.node_id:
+            return self._me.replica_id
+        if (met := self._bootstrap.remembered().get(node)) is not None:
+            return met.replica_id
+        member = self._bootstrap.map.member(node)
+        return "" if member is None else member.replica_id
+
+    # -- handshakes
+
+    def reports(self) -> Reports:
+        """See `FormatCheck.reports`."""
+        members = map(self._replica_of, (self._me.node_id, *self._bootstrap.addresses))
+        return {replica: self._known[replica] for replica in members if replica in self._known}
+
+    def check(self, peer: str, start: Start, reports: Reports) -> None:
+        """See `FormatCheck.check`."""
+        if self._store.has_deletions and _own_report(start, reports).log_format < FORMAT_WITH_DELETIONS:
+            raise ProtocolError("version", _too_old(peer))
+
+    def learn(self, start: Start, reports: Reports) -> None:
+        """See `FormatCheck.learn`."""
+        told = {**reports, start.replica_id: _own_report(start, reports)}
+        newer = {
+            replica: report
+            for replica, report in told.items()
+            if replica not in self._known or report.incarnation > self._known[replica].incarnation
+        }
+        if not newer:
+            return
+        self._known.update(newer)
+        try:
+            with suppress(DiskFull):  # after a restart, the stored report is outdated and does not count
+                self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
+        except Exception as error:
+            end_for_failed_sync(self._log, error)
+            raise
+
+    def look(self, disconnect: Callable[[str, ProtocolError], None]) -> None:
+        """When the store gets its first deletion, disconnect the peers that have been downgraded since the
+        leader allowed it. Call this regularly."""
+        if self._had_deletions or not self._store.has_deletions:
+            return
+        self._had_deletions = True
+        for peer in list(self._bootstrap.addresses):
+            if self.format_of(peer) == FORMAT:
+                disconnect(peer, ProtocolError("version", _too_old(peer)))
+
+    # -- joining
+
+    async def check_newcomer(self, node: str, peers: Peers) -> None:
+        """Raise `UpgradeRequired` for a newcomer that reads only log format 2, if any member that responds
+        has deletions. This node may host none of their partitions."""
+
+        async def has_deletions(peer: str) -> bool:
+            answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
+            peers.request(peer, DescribeCluster(), ASK_TIMEOUT_MS, answer.set_result)
+            view = await asyncio.shield(answer)
+            return isinstance(view, ClusterView) and view.value.get("has_deletions") is True
+
+        others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]
+        if self._store.has_deletions or any(await asyncio.gather(*map(has_deletions, others))):
+            raise UpgradeRequired(_too_old(node), nodes=[node])
+
+
+def _own_report(start: Start, reports: Reports) -> Report:
+    return reports.get(start.replica_id, Report(start.incarnation, FORMAT))
+
+
+def _too_old(node: str) -> str:
+    return (
+        f"node {node} runs a version that cannot read deletion records, and this cluster has deleted "
+        f"events; upgrade allsource on {node} and start it again"
+    )
