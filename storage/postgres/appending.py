@@ -27,6 +27,7 @@ from allsource.storage.model.append import (
     result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
+from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
@@ -63,6 +64,9 @@ class _Log:
 
     def head(self, stream: str) -> tuple[int, int]:
         return self.versions[stream], 0
+
+    def deletion(self, stream: str) -> DeletionState:
+        return INTACT
 
     def tag(self, tag: str) -> tuple[int, int]:
         return self.tags[tag], 0

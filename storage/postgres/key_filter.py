@@ -49,7 +49,10 @@ def tag_key(tag: str) -> str:
 
 
 class KeyFilter:
-    """Whether a stream, a tag or an event id may be in the database.
+    """Whether a stream, a tag, an event id or the mark of a deletion may be in the database.
+
+    A stream and a tag are added with their first event, whose row scavenging keeps. The keys of removed
+    rows stay until the next start, and only cost a query.
 
     The existing keys are loaded in the background. Until `complete` is called, the answer is always
     "maybe". New keys go into separate filters, so that two threads never write to the same one.

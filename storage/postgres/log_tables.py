@@ -3,6 +3,8 @@
 A query selects a log by its log id, which equals the partition number until the partition is dropped
 (`erasing`). A query with a `bound` ignores rows at or above that log index: a truncation that is still only
 in memory (`overlay`) has removed them.
+
+The row of a gap has the gap's last index, so the first row at or after an index stands for that index.
 """
 
 from __future__ import annotations
@@ -10,26 +12,75 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry
-from allsource.storage.model.log import ConfigurationAt, HardState, LogMarks, TermStart
+from allsource.storage.model.entry import (
+    CONFIG,
+    FORMAT_WITH_DELETIONS,
+    GAP,
+    Configuration,
+    Entry,
+    decode_entry,
+    is_filler,
+)
+from allsource.storage.model.index_rows import MARKS, SLICES
+from allsource.storage.model.log import ConfigurationAt, HardState, LogMarks, TermStart, progress_key
 from allsource.storage.model.partition import tag_of
 from allsource.storage.postgres.erasing import partition_of
 from allsource.storage.postgres.overlay import Layer
 
 WRITE = f"SELECT write_log({', '.join(f'${n}' for n in range(1, 33))})"
 ROWS_MAX = 1024
+_EVENT_COUNT_MAX = (1 << 31) - 1
+"""A gap can have more positions than the column holds. Queries only ask whether an entry has any."""
 
 _ENTRIES = f"""
     SELECT log_index, record FROM (
         SELECT log_index, record, sum(octet_length(record)) OVER (ORDER BY log_index) AS total
-        FROM log WHERE partition_id = $1 AND log_index BETWEEN $2 AND $3
+        FROM log WHERE partition_id = $1 AND $2::bigint <= $3::bigint AND log_index BETWEEN $2 AND coalesce(
+            (SELECT log_index FROM log WHERE partition_id = $1 AND log_index >= $3
+             ORDER BY log_index LIMIT 1), $3)
         ORDER BY log_index LIMIT {ROWS_MAX}
-    ) AS found WHERE total <= $4 OR log_index = $2
+    ) AS found WHERE total <= $4 OR total = octet_length(record)
     ORDER BY log_index
 """
 _ENTRIES_AT = """
-    SELECT found.* FROM unnest($2::bigint[]) AS wanted, LATERAL (
-        SELECT log_index, record FROM log WHERE partition_id = $1 AND log_index = wanted LIMIT 1) AS found
+    SELECT wanted, found.* FROM unnest($2::bigint[]) AS wanted, LATERAL (
+        SELECT log_index, record FROM log WHERE partition_id = $1 AND log_index >= wanted
+        ORDER BY log_index LIMIT 1) AS found
+"""
+_TERMS = f"""
+    SELECT log_index, term, CASE WHEN kind = {GAP} THEN record END FROM log
+    WHERE partition_id = $1 AND opens_term ORDER BY 1
+"""
+RAISE_FORMAT = f"UPDATE store SET log_format = {FORMAT_WITH_DELETIONS}"
+"""Makes older releases refuse the schema."""
+_REMOVE_META = "DELETE FROM meta WHERE name = ANY ($1::text[])"
+_REMOVE_ENTRIES = """
+    DELETE FROM log WHERE ctid = ANY (ARRAY(
+        SELECT found.ctid
+        FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS r (id, first, last), LATERAL (
+            SELECT ctid FROM log WHERE partition_id = r.id AND log_index BETWEEN r.first AND r.last
+            ORDER BY log_index) AS found))
+"""
+_INSERT_ENTRIES = """
+    INSERT INTO log SELECT * FROM unnest(
+        $1::integer[], $2::bigint[], $3::bigint[], $4::smallint[], $5::bigint[], $6::integer[],
+        $7::bigint[], $8::boolean[], $9::bytea[])
+"""
+_REMOVE_PARTS = """
+    DELETE FROM log_parts WHERE ctid = ANY (ARRAY(
+        SELECT (SELECT ctid FROM log_parts
+                WHERE partition_id = r.id AND stream_id = r.stream
+                  AND first_version BETWEEN r.version AND r.version
+                ORDER BY first_version LIMIT 1)
+        FROM unnest($1::integer[], $2::text[], $3::bigint[]) AS r (id, stream, version)))
+"""
+_REMOVE_MOVES = """
+    DELETE FROM log_marks WHERE ctid = ANY (ARRAY(
+        SELECT (SELECT ctid FROM log_marks
+                WHERE partition_id = r.id AND name BETWEEN r.mark AND r.mark AND log_index = r.index
+                  AND ordinal = r.append
+                ORDER BY name LIMIT 1)
+        FROM unnest($1::integer[], $2::text[], $3::bigint[], $4::integer[]) AS r (id, mark, index, append)))
 """
 _POSITION = """
     SELECT log_index FROM log
@@ -57,9 +108,7 @@ async def load(connection: Any, log_id: int) -> Loaded:
         "SELECT record, log_index FROM log WHERE partition_id = $1 ORDER BY log_index DESC LIMIT 1",
         log_id,
     )
-    terms = await connection.fetch(
-        "SELECT log_index, term FROM log WHERE partition_id = $1 AND opens_term ORDER BY 1", log_id
-    )
+    terms = await connection.fetch(_TERMS, log_id)
     configurations = await connection.fetch(
         f"SELECT log_index, record FROM log WHERE partition_id = $1 AND kind = {CONFIG} ORDER BY 1",
         log_id,
@@ -69,7 +118,10 @@ async def load(connection: Any, log_id: int) -> Loaded:
         last[0] if last else None,
         last[1] if last else 0,
         LogMarks(
-            [TermStart(index, term) for index, term in terms],
+            [
+                TermStart(decode_entry(gap).first_index if gap else index, term)
+                for index, term, gap in terms
+            ],
             [
                 ConfigurationAt(index, Configuration.decode(decode_entry(record).payload()))
                 for index, record in configurations
@@ -78,9 +130,53 @@ async def load(connection: Any, log_id: int) -> Loaded:
     )
 
 
+def needs_transaction(layer: Layer) -> bool:
+    """Whether `write` runs several statements for this layer."""
+    return layer.needs_deletions or any(
+        share.drops or share.rewritten for share in layer.partitions.values()
+    )
+
+
 async def write(connection: Any, incarnation: int, layer: Layer, log_ids: Mapping[int, int]) -> None:
-    """Write a layer to the logs with these ids, in one transaction."""
+    """Write a layer to the logs with these ids. See `needs_transaction`."""
+    if dropped := [progress_key(p) for p, share in layer.partitions.items() if share.drops]:
+        await connection.execute(_REMOVE_META, dropped)
+    if layer.needs_deletions:
+        await connection.execute(RAISE_FORMAT)
     await connection.execute(WRITE, incarnation, *_arguments(layer, log_ids))
+    if layer.rewritten_size:
+        await _rewrite(connection, layer, log_ids)
+
+
+async def _rewrite(connection: Any, layer: Layer, log_ids: Mapping[int, int]) -> None:
+    spans: list[tuple[Any, ...]] = []
+    entries: list[tuple[Any, ...]] = []
+    parts: list[tuple[Any, ...]] = []
+    moves: list[tuple[Any, ...]] = []
+    for partition, share in layer.partitions.items():
+        log_id = log_ids[partition]
+        for entry, opens_term in share.rewritten:
+            spans.append((log_id, entry.first_index, entry.index))
+            entries.append(_row(log_id, entry, opens_term))
+        for (index, _), rows in share.removed.items():
+            if index is SLICES:  # the same row of `log_parts` holds the part's id and tag number
+                parts += [(log_id, *row[:2]) for row in rows]
+            elif index is MARKS:
+                moves += [(log_id, *row[:3]) for row in rows]
+    for statement, arguments in (
+        (_REMOVE_ENTRIES, spans),
+        (_INSERT_ENTRIES, entries),
+        (_REMOVE_PARTS, parts),
+        (_REMOVE_MOVES, moves),
+    ):
+        if arguments:
+            await connection.execute(statement, *zip(*arguments, strict=True))
+
+
+def _row(log_id: int, entry: Entry, opens_term: bool) -> tuple[Any, ...]:
+    """An entry's row of `log`."""
+    place = (log_id, entry.index, entry.term, entry.kind, entry.first_position)
+    return (*place, min(entry.count, _EVENT_COUNT_MAX), entry.timestamp_us, opens_term, entry.record)
 
 
 def _arguments(layer: Layer, log_ids: Mapping[int, int]) -> list[list[Any]]:
@@ -95,8 +191,7 @@ def _arguments(layer: Layer, log_ids: Mapping[int, int]) -> list[list[Any]]:
         if share.hard is not None:
             hards.append((partition, *share.hard))
         for entry, opens_term in zip(share.entries, share.opens_term, strict=True):
-            place = (log_id, entry.index, entry.term, entry.kind, entry.first_position, entry.count)
-            entries.append((*place, entry.timestamp_us, opens_term, entry.record))
+            entries.append(_row(log_id, entry, opens_term))
             _add_appends(len(entries), entry, parts, marks)
     return [
         *_columns(cuts, 2),
@@ -119,7 +214,8 @@ def _add_appends(
             row = (part.stream, part.first_version, part.count, part.first_id)
             first_number = part.first_tag_number
             numbered = (tag_of(part.stream), first_number) if first_number else (None, None)
-            parts.append((number, ordinal, part_number, *row, *numbered))
+            if part.chunks or not is_filler(part):
+                parts.append((number, ordinal, part_number, *row, *numbered))
             part_number += 1
         for mark in append.marks:
             marks.append((number, ordinal, *mark))
@@ -136,9 +232,10 @@ async def entries(
     return [tuple(row) for row in await connection.fetch(_ENTRIES, log_id, first, last, bytes_max)]
 
 
-async def entries_at(connection: Any, log_id: int, indexes: Sequence[int]) -> dict[int, bytes]:
-    """The records at these indexes, those that exist."""
-    return dict(await connection.fetch(_ENTRIES_AT, log_id, indexes))
+async def entries_at(connection: Any, log_id: int, indexes: Sequence[int]) -> dict[int, tuple[int, bytes]]:
+    """For each index, `(index, record)` of the first row at or after it, if there is one."""
+    rows = await connection.fetch(_ENTRIES_AT, log_id, indexes)
+    return {wanted: (index, record) for wanted, index, record in rows}
 
 
 async def index_of_position(connection: Any, log_id: int, position: int, bound: int) -> int | None:

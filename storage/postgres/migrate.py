@@ -19,7 +19,7 @@ from importlib import resources
 from typing import Any
 from uuid import uuid4
 
-from allsource.storage.model.entry import FORMAT
+from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1
@@ -213,12 +213,12 @@ async def _log_format(connection: Any, target: Target) -> int:
         return FORMAT
     has_column = await connection.fetchval(_HAS_FORMAT_COLUMN)
     found: int = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
-    if found > FORMAT:
+    if found > FORMAT_WITH_DELETIONS:
         raise FormatTooNew(
-            f"{target.shown} has log format {found}, this version of allsource reads {FORMAT}; start the"
-            " newer version that made it",
+            f"{target.shown} has log format {found}, this version of allsource reads up to"
+            f" {FORMAT_WITH_DELETIONS}; start the newer version that made it",
             found=found,
-            supported=FORMAT,
+            supported=FORMAT_WITH_DELETIONS,
         )
     return found
 

@@ -8,29 +8,43 @@ A truncation is one number, the layer's *floor*: older layers and the database a
 index. Every index row has a log index, so this one rule undoes stream slices, tag slices, event ids and
 mark moves, and heads are derived from those. A layer that only appends has its first index as its floor.
 
+A rewrite (scavenging) changes committed entries, wherever they are. The layer holds the new entries, which
+hide the old ones, and the index rows that they lack, which every lookup skips. A rewrite never removes the
+row that a stream's or a tag's head comes from.
+
 This module is pure. `storage` defines which thread may change which layer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from operator import attrgetter
+from typing import NamedTuple, TypeVar
 
 from allsource.storage.interface import INDEX_MAX
-from allsource.storage.model.entry import Entry, Part, Place
-from allsource.storage.model.index_rows import Index, rows_of_maps
+from allsource.storage.model.entry import Entry, Part, Place, is_filler
+from allsource.storage.model.index_rows import INDEXES, Index, rows_of_maps
 from allsource.storage.model.index_rows import Row as IndexRow
 from allsource.storage.model.log import HardState, MarkAt, StreamSlice, TagHead, TagSlice
 from allsource.storage.model.partition import tag_of
 
 Slice = TypeVar("Slice", bound="StreamSlice | TagSlice")
 Row = TypeVar("Row", bound="StreamSlice | TagSlice | MarkAt")
+_index = attrgetter("index")
+
+
+class Rewritten(NamedTuple):
+    """An entry that replaces all entries of its indexes."""
+
+    entry: Entry
+    opens_term: bool
 
 
 @dataclass(slots=True)
 class PartitionLayer:
-    """One partition's part of a layer. `entries[i]` has the index `floor + i`."""
+    """One partition's part of a layer. Its entries begin at the index `floor`."""
 
     floor: int = INDEX_MAX
     cuts: bool = False
@@ -45,6 +59,10 @@ class PartitionLayer:
     tags: dict[str, list[TagSlice]] = field(default_factory=dict)
     marks: dict[str, list[MarkAt]] = field(default_factory=dict)
     hard: HardState | None = None
+    rewritten: list[Rewritten] = field(default_factory=list)
+    """Ascending, without overlaps."""
+    removed: dict[tuple[Index, str | bytes], set[IndexRow]] = field(default_factory=dict)
+    """The index rows that `rewritten` lacks, by their index and first column."""
 
     @classmethod
     def dropped(cls) -> PartitionLayer:
@@ -53,7 +71,7 @@ class PartitionLayer:
 
     def truncate(self, first: int) -> None:
         """Remove the entry `first` and all later ones, in this layer and below."""
-        kept = self.entries[: max(first - self.floor, 0)] if self.entries else []
+        kept = self.entries[: bisect_left(self.entries, first, key=_index)]
         opens_term = self.opens_term
         if first < self.floor:
             self.floor, self.cuts = first, True
@@ -64,16 +82,19 @@ class PartitionLayer:
 
     def append(self, entry: Entry, *, opens_term: bool) -> None:
         """Add the next entry."""
-        if not self.entries:
-            self.floor = min(self.floor, entry.index)
-        assert entry.index == self.floor + len(self.entries)
+        if self.entries:
+            assert entry.first_index == self.entries[-1].index + 1
+        else:
+            assert entry.first_index <= self.floor
+            self.floor = entry.first_index
         self.entries.append(entry)
         self.opens_term.append(opens_term)
         number = 0
         for ordinal, append in enumerate(entry.appends):
             place = Place(entry.index, ordinal)
             for part in append.parts:
-                self._add(entry, place, number, part)
+                if part.chunks or not is_filler(part):
+                    self._add(entry, place, number, part)
                 number += 1
             for name, position, generation in append.marks:
                 moved = MarkAt(position, generation, entry.index, ordinal)
@@ -89,10 +110,30 @@ class PartitionLayer:
             piece = TagSlice(part.first_tag_number, count, index, number)
             self.tags.setdefault(tag_of(stream), []).append(piece)
 
+    def rewrite(self, new: Rewritten, removed: Iterable[Iterable[IndexRow]]) -> None:
+        """Replace committed entries. `removed` holds the rows that each of `INDEXES` loses."""
+        first, after = self._offset(new.entry.first_index), self._offset(new.entry.index + 1)
+        self.rewritten[first:after] = [new]
+        for index, rows in zip(INDEXES, removed, strict=True):
+            for row in rows:
+                self.removed.setdefault((index, row[0]), set()).add(row)
+
+    def _offset(self, index: int) -> int:
+        return bisect_left(self.rewritten, index, key=lambda one: one.entry.index)
+
+    def replacement(self, index: int) -> Entry | None:
+        """The rewritten entry that stands for `index`, None if this layer has none."""
+        if not self.rewritten or (at := self._offset(index)) == len(self.rewritten):
+            return None
+        entry = self.rewritten[at].entry
+        return entry if entry.first_index <= index else None
+
     def entry(self, index: int) -> Entry | None:
-        """The entry at `index`, None if it is not in this layer."""
-        at = index - self.floor
-        return self.entries[at] if 0 <= at < len(self.entries) else None
+        """The appended entry that stands for `index`, None if it is not in this layer."""
+        entries = self.entries
+        if index < self.floor or not entries or index > entries[-1].index:
+            return None
+        return entries[bisect_left(entries, index, key=_index)]
 
 
 @dataclass(slots=True)
@@ -103,6 +144,10 @@ class Layer:
     meta: dict[str, bytes] = field(default_factory=dict)
     size: int = 0
     """Bytes of the records that were added."""
+    rewritten_size: int = 0
+    """The approximate memory of the rewritten entries and of the rows that they removed."""
+    needs_deletions: bool = False
+    """Whether it holds the store's first record of log format 3."""
 
     def __bool__(self) -> bool:
         return bool(self.partitions or self.meta)
@@ -132,12 +177,31 @@ class Overlay:
     def entry(self, index: int) -> Entry | None:
         """The entry at `index`, None if only the database can have it."""
         for share, bound in self._shares:
-            if index < bound and (entry := share.entry(index)) is not None:
+            if index < bound and (entry := share.replacement(index) or share.entry(index)) is not None:
                 return entry
         return None
 
+    def replacement(self, index: int) -> Entry | None:
+        """The rewritten entry that stands for `index`, None if the layers have none."""
+        for share, bound in self._shares:
+            if index < bound and (entry := share.replacement(index)) is not None:
+                return entry
+        return None
+
+    def is_removed(self, index: Index, row: IndexRow) -> bool:
+        """Whether a rewrite has removed this row, which the database or a layer may still hold."""
+        return any(
+            row in share.removed.get((index, row[0]), ()) and row[index.at] < bound
+            for share, bound in self._shares
+            if share.removed
+        )
+
+    def removed_count(self, index: Index, name: str) -> int:
+        """An upper bound for the removed rows of a stream or a tag."""
+        return sum([len(share.removed.get((index, name), ())) for share, _ in self._shares])
+
     def entries(self) -> list[Entry]:
-        """All entries that lie above the database, ascending."""
+        """All entries that lie above the database, ascending, as they were appended."""
         return [e for share, bound in reversed(self._shares) for e in share.entries if e.index < bound]
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:

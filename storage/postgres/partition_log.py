@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 from allsource.storage.model.entry import Entry
 from allsource.storage.postgres.log_tables import Loaded
 
@@ -27,6 +29,13 @@ class PartitionLog:
         """Record an appended entry. Returns whether it starts a term."""
         self._end(entry)
         return self.marks.append(entry)
+
+    def opens_term(self, entry: Entry) -> bool:
+        """Whether an entry of the log is the first of its term."""
+        terms = self.marks.terms
+        return (
+            terms[bisect_left(terms, entry.term, key=lambda start: start.term)].index == entry.first_index
+        )
 
     def truncate(self, first: int, last: Entry | None) -> None:
         """Remove everything from `first` on. `last` is the new last entry."""

@@ -20,8 +20,10 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from allsource.storage.concurrency.background import keep_running
+from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.identity import Identity
+from allsource.storage.model.partition import DELETION_MARKS
 from allsource.storage.postgres.bridge import Bridge
 from allsource.storage.postgres.driver import connect, watched
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
@@ -63,6 +65,7 @@ _SEEN_COUNT = """
     FROM log_parts
 """
 _SEEN = "SELECT partition_id, stream_id, first_version, first_id, tag, first_tag_number FROM log_parts"
+_DELETION_MARKS = f"FROM log_marks WHERE starts_with(name, '{DELETION_MARKS}')"
 
 
 class Session:
@@ -70,6 +73,8 @@ class Session:
 
     identity: Identity
     projection: Projection
+    has_deletions: bool
+    """Whether the schema had log format 3 when it was opened."""
 
     def __init__(
         self, target: Target, wanted: SchemaOwner, *, fsync: bool, lock_timeout_s: float = LOCK_TIMEOUT_S
@@ -112,6 +117,9 @@ class Session:
 
     async def _load(self, connection: Any, partitions: int) -> None:
         commits = await connection.fetch("SELECT partition_id, commit_index FROM hard_states")
+        self.has_deletions = (
+            await connection.fetchval("SELECT log_format FROM store") == FORMAT_WITH_DELETIONS
+        )
         self._log_ids = await read_log_ids(connection, partitions + 1)
         self.projection = Projection(self._connect, self._log_ids)
         self.projection.advance(dict(commits))
@@ -149,8 +157,13 @@ class Session:
 
     async def _read_all_seen(self, connection: Any) -> None:
         try:
-            found = BloomFilter(await connection.fetchval(_SEEN_COUNT))
+            marks = self.has_deletions and await connection.fetchval(f"SELECT count(*) {_DELETION_MARKS}")
+            found = BloomFilter(await connection.fetchval(_SEEN_COUNT) + marks)
             async with connection.transaction():
+                if marks:
+                    names = connection.cursor(f"SELECT partition_id, name {_DELETION_MARKS}", prefetch=1000)
+                    async for log_id, name in names:
+                        found.add(hash((partition_of(log_id), name)))
                 async for row in connection.cursor(_SEEN, prefetch=1000):
                     log_id, stream, version, first_id, tag, number = row
                     partition = partition_of(log_id)

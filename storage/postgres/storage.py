@@ -18,11 +18,12 @@ It gives the guarantees of `storage.interface` although the server is a round tr
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import Entry, Part, Place, decode_entry
+from allsource.storage.model.entry import Entry, Part, Place, decode_entry, is_filler
 from allsource.storage.model.errors import (
     PEERS_GO_ON,
     AllsourceError,
@@ -33,7 +34,7 @@ from allsource.storage.model.errors import (
     StorageFault,
     Unavailable,
 )
-from allsource.storage.model.index_rows import Index, Row
+from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES, Index, Row, removed_rows
 from allsource.storage.model.log import (
     HardState,
     LogMarks,
@@ -44,8 +45,9 @@ from allsource.storage.model.log import (
     StreamSlice,
     TagHead,
     TagSlice,
+    progress_key,
 )
-from allsource.storage.model.partition import PARTITION_COUNT, tag_of
+from allsource.storage.model.partition import DELETION_MARKS, PARTITION_COUNT, tag_of
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.verification import audit
 from allsource.storage.model.writes import check_continues, combined
@@ -53,7 +55,7 @@ from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import NO_CHECKPOINTS, Target
 from allsource.storage.postgres.log_tables import Loaded
 from allsource.storage.postgres.migrate import NODE, SchemaOwner
-from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, page
+from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, Rewritten, Slice, page
 from allsource.storage.postgres.partition_log import PartitionLog
 from allsource.storage.postgres.session import LOCK_TIMEOUT_S, Session
 
@@ -64,6 +66,9 @@ CACHED_READ_BYTES = 8 << 20
 _AUDIT_BYTES = 8 << 20
 UNSYNCED_BYTES_MAX = 64 << 20
 """New appends are rejected while more than this many bytes wait for a sync."""
+REWRITTEN_BYTES_MAX = 16 << 20
+"""`rewrite` syncs when the unsynced rewrites need more memory than this. An idle node does not sync."""
+_ROW_BYTES = 250
 
 
 class PostgresStorage:
@@ -108,6 +113,7 @@ class PostgresStorage:
         """The metadata that was read or written, so that peers can connect during an outage."""
         self.partition_count = partition_count
         self.identity = session.identity
+        self.has_deletions = session.has_deletions
         self._fault: StorageFault | None = None
         self._lock = threading.Lock()
         self._flushing = threading.Lock()
@@ -148,12 +154,46 @@ class PostgresStorage:
             self._note(entry)
             self._recent.put((partition, entry.index), entry)
             layer.size += len(entry.record)
+            if entry.needs_deletions:
+                self._allow_deletions()
+
+    def _allow_deletions(self) -> None:
+        if not self.has_deletions:
+            self.has_deletions = self._layers[0].needs_deletions = True
+
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
+        self._check_writable()
+        log = self._log(partition)
+        replaced = [self._replaced_by(entry) for entry in entries]  # fail before any change
+        with self._lock:
+            layer = self._layers[0]
+            for entry, old in zip(entries, replaced, strict=True):
+                removed = removed_rows(old, entry)
+                layer.of(partition).rewrite(Rewritten(entry, log.opens_term(entry)), removed)
+                layer.rewritten_size += entry.memory_bytes + _ROW_BYTES * sum(map(len, removed))
+                for cache in (self._recent, self._read):
+                    cache.drop([(partition, one.index) for one in old])
+                self._allow_deletions()
+            layer.meta.update(meta)
+            self._meta.update(meta)
+        if layer.rewritten_size > REWRITTEN_BYTES_MAX:
+            self.sync()
+
+    def _replaced_by(self, new: Entry) -> list[Entry]:
+        old: list[Entry] = []
+        index = new.first_index
+        while index <= new.index:
+            old += self.entries_at(new.partition, [index])
+            index = old[-1].index + 1
+        return old
 
     def _note(self, entry: Entry) -> None:
         """Update the key filter and the caches for a new entry."""
         partition, seen = entry.partition, self._seen
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
+                if not part.chunks and is_filler(part):
+                    continue
                 seen.add(partition, part.first_id)
                 self._note_head(entry, part)
                 if part.first_tag_number:
@@ -161,6 +201,8 @@ class PostgresStorage:
             for name, position, generation in append.marks:
                 moved = MarkAt(position, generation, entry.index, ordinal)
                 self._marks.put((partition, name), moved)
+                if name.startswith(DELETION_MARKS):
+                    seen.add(partition, name)
 
     def _note_head(self, entry: Entry, part: Part) -> None:
         """Update a stream's head. An uncached head is not fetched: a replica writes more streams than it
@@ -173,7 +215,7 @@ class PostgresStorage:
             head = self._heads[partition, stream]
             if head is None:
                 return
-            assert head.version == part.first_version - 1, f"{stream!r}: {part.first_version} after {head}"
+            assert head.version < part.first_version, f"{stream!r}: {part.first_version} after {head}"
             created_us = head.created_us
         head = StreamHead(part.last_version, entry.index, created_us, entry.timestamp_us)
         self._heads.put((partition, stream), head)
@@ -202,6 +244,8 @@ class PostgresStorage:
             for partition in partitions:
                 self._logs[partition] = PartitionLog(Loaded(HardState(), None, 0, LogMarks()), None)
                 self._layers[0].partitions[partition] = PartitionLayer.dropped()
+                self._layers[0].meta.pop(progress_key(partition), None)
+                self._meta[progress_key(partition)] = None
             self._layers[0].meta.update(meta or {})
             self._meta.update(meta or {})
         self.sync()
@@ -293,23 +337,18 @@ class PostgresStorage:
 
     def _ascending(self, partition: int, first: int, last: int, bytes_max: int) -> Iterator[Entry]:
         overlay, recent, index = self._overlay(partition), self._recent, first
+        rows: deque[tuple[int, bytes]] = deque()
         while index <= last:
             entry = overlay.entry(index) or recent[partition, index]
-            if entry is not None:
-                yield entry
-                index += 1
-            else:
-                stored = self._stored(partition, index, min(last, overlay.bound - 1), bytes_max)
-                yield from stored
-                index += len(stored)
-
-    def _stored(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """At least one entry from the database."""
-        rows = self._session.ask_log(log_tables.entries, partition, first, last, bytes_max)
-        for due, (index, _) in enumerate(rows or [(0, b"")], first):
-            if index != due:
-                raise self._missing(partition, due)
-        return [self._decoded(partition, index, record) for index, record in rows]
+            if entry is None:
+                while rows and rows[0][0] < index:
+                    rows.popleft()
+                if not rows:
+                    stop = min(last, overlay.bound - 1)
+                    rows += self._session.ask_log(log_tables.entries, partition, index, stop, bytes_max)
+                entry = self._decoded(partition, index, rows.popleft() if rows else None)
+            yield entry
+            index = entry.index + 1
 
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         # New entries are cached decoded. Older ones cost a round trip, which dwarfs the decoding.
@@ -332,20 +371,26 @@ class PostgresStorage:
         }
         asked = [index for index in indexes if index not in found]
         if asked:
-            records = self._session.ask_log(log_tables.entries_at, partition, asked)
+            rows = self._session.ask_log(log_tables.entries_at, partition, asked)
             for index in asked:
-                if index not in records:
-                    raise self._missing(partition, index)
-                found[index] = self._decoded(partition, index, records[index], whole=False)
+                found[index] = self._decoded(partition, index, rows.get(index), whole=False)
         return [found[index] for index in indexes]
 
-    def _decoded(self, partition: int, index: int, record: bytes, *, whole: bool = True) -> Entry:
+    def _decoded(
+        self, partition: int, wanted: int, row: tuple[int, bytes] | None, *, whole: bool = True
+    ) -> Entry:
+        """The entry that stands for index `wanted`, given the first row at or after that index."""
+        if row is None:
+            raise self._missing(partition, wanted)
+        index, record = row
         entry = decode_entry(record, whole=whole)
         if entry.index != index or entry.partition != partition:
             raise Corrupt(
                 f"{self.target.shown}: expected entry {partition}/{index}, found entry"
                 f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
             )
+        if entry.first_index > wanted:
+            raise self._missing(partition, wanted)
         (self._recent if whole else self._read).put((partition, index), entry)
         return entry
 
@@ -361,8 +406,12 @@ class PostgresStorage:
         overlay = self._overlay(partition)
         for entry in reversed(overlay.entries()):
             if entry.first_position <= position < entry.next_position:
-                return entry.index
-        return self._session.ask_log(log_tables.index_of_position, partition, position, overlay.bound)
+                index: int | None = entry.index
+                break
+        else:
+            index = self._session.ask_log(log_tables.index_of_position, partition, position, overlay.bound)
+        new = None if index is None else overlay.replacement(index)
+        return index if new is None else new.index
 
     # -- the indexes
 
@@ -395,7 +444,7 @@ class PostgresStorage:
             place = self._session.ask_log(
                 log_indexes.place_of_append, partition, first_event_id, overlay.bound
             )
-        return place
+        return None if place is None or overlay.is_removed(IDS, (first_event_id, *place)) else place
 
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
@@ -411,8 +460,8 @@ class PostgresStorage:
                 log_indexes.slices, partition, stream, start, overlay.bound, forward=forward, most=most
             )
 
-        above = overlay.slices(stream)
-        return page(above, start, forward=forward, slices_max=slices_max, stored=stored)
+        above, stored_rows = _remaining(overlay, SLICES, stream, overlay.slices(stream), stored)
+        return page(above, start, forward=forward, slices_max=slices_max, stored=stored_rows)
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
         self._check_open()
@@ -440,20 +489,25 @@ class PostgresStorage:
                 log_indexes.tag_slices, partition, tag, start, overlay.bound, forward=forward, most=most
             )
 
-        above = overlay.tag_slices(tag)
-        return page(above, start, forward=forward, slices_max=slices_max, stored=stored)
+        above, stored_rows = _remaining(overlay, TAG_SLICES, tag, overlay.tag_slices(tag), stored)
+        return page(above, start, forward=forward, slices_max=slices_max, stored=stored_rows)
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:
         self._check_open()
         newest = self._marks[partition, name]
         if newest is not None and newest.index <= index_max:
             return newest
-        overlay = self._overlay(partition)
-        found = overlay.mark(name, index_max)
-        if found is None:
+        if name.startswith(DELETION_MARKS) and not self._seen.may_hold(partition, name):
+            return None
+        overlay, last = self._overlay(partition), index_max
+        while True:
             # A missing mark is not cached, because the caller is usually about to set it.
-            bound = min(overlay.bound, index_max + 1)
-            found = self._session.ask_log(log_indexes.mark, partition, name, bound)
+            found = overlay.mark(name, last) or self._session.ask_log(
+                log_indexes.mark, partition, name, min(overlay.bound, last + 1)
+            )
+            if found is None or not overlay.is_removed(MARKS, (name, *found[2:], *found[:2])):
+                break
+            last = found.index - 1  # an entry loses its earlier moves together with this one
         if found is not None and index_max == INDEX_MAX:
             self._marks.put((partition, name), found)
         return found
@@ -483,13 +537,23 @@ class PostgresStorage:
         return self._meta[key]
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
-        last = min(self._log(partition).last_index, self._overlay(partition).bound - 1)
+        last, overlay = self._log(partition).last_index, self._overlay(partition)
         if first > last:
             return Checked(0, 0)
-        rows = self._session.ask_log(log_tables.entries, partition, first, last, bytes_max)
-        if not rows:
-            raise self._missing(partition, first)
-        return checked([record for _, record in rows], partition, first)
+        stop = min(last, overlay.bound - 1)
+        rows = []
+        if first <= stop:
+            rows = self._session.ask_log(log_tables.entries, partition, first, stop, bytes_max)
+            if not rows:
+                raise self._missing(partition, first)
+        after, size = rows[-1][0] + 1 if rows else first, sum([len(record) for _, record in rows])
+        while stop < after <= last and (entry := overlay.entry(after)) is not None:
+            size += len(entry.record)
+            if rows and size > bytes_max:
+                break
+            rows.append((entry.index, entry.record))
+            after = entry.index + 1
+        return checked([record for _, record in _rewritten(overlay, rows)], partition, first)
 
     def verify(self, partition: int) -> Iterator[str]:
         try:
@@ -500,21 +564,24 @@ class PostgresStorage:
 
     def _records(self, partition: int) -> Iterator[tuple[int, bytes]]:
         overlay = self._overlay(partition)
-        index, stop = 1, overlay.bound - 1
-        while rows := self._session.ask_log(log_tables.entries, partition, index, stop, _AUDIT_BYTES):
-            yield from rows
-            index = rows[-1][0] + 1
-        for entry in overlay.entries():
-            yield entry.index, entry.record
+
+        def rows() -> Iterator[tuple[int, bytes]]:
+            index, stop = 1, overlay.bound - 1
+            while some := self._session.ask_log(log_tables.entries, partition, index, stop, _AUDIT_BYTES):
+                yield from (row for row in some if row[0] <= stop)
+                index = some[-1][0] + 1
+            yield from ((entry.index, entry.record) for entry in overlay.entries())
+
+        return _rewritten(overlay, rows())
 
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
         """All rows of one index, for verification."""
         overlay = self._overlay(partition)
         last: Row | None = None
         while rows := self._session.ask_log(log_indexes.rows, partition, index, overlay.bound, last):
-            yield from rows
+            yield from (row for row in rows if not overlay.is_removed(index, row))
             last = rows[-1]
-        yield from overlay.index_rows(index)
+        yield from (row for row in overlay.index_rows(index) if not overlay.is_removed(index, row))
 
     def put_meta(self, values: Mapping[str, bytes]) -> None:
         self._check_writable()
@@ -554,8 +621,9 @@ class PostgresStorage:
         log = self._logs.get(partition)
         if log is None:
             loaded = self._session.ask_log(log_tables.load, partition)
-            last = loaded.last_record and self._decoded(partition, loaded.last_index, loaded.last_record)
-            log = self._logs[partition] = PartitionLog(loaded, last or None)
+            index, record = loaded.last_index, loaded.last_record
+            last = self._decoded(partition, index, (index, record)) if record else None
+            log = self._logs[partition] = PartitionLog(loaded, last)
         return log
 
     def _overlay(self, partition: int) -> Overlay:
@@ -566,3 +634,29 @@ class PostgresStorage:
     def _check_open(self) -> None:
         if self._closed:
             raise StorageFault("this storage was closed")
+
+
+def _rewritten(overlay: Overlay, rows: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
+    """Ascending `(index, record)` pairs, with each rewritten entry in place of those that it replaces."""
+    done = 0
+    for index, record in rows:
+        new = overlay.replacement(index)
+        if new is None:
+            yield index, record
+        elif new.index > done:
+            yield new.index, new.record
+            done = new.index
+
+
+def _remaining(
+    overlay: Overlay, index: Index, name: str, above: list[Slice], stored: Callable[[int], list[Slice]]
+) -> tuple[list[Slice], Callable[[int], list[Slice]]]:
+    """The arguments of `page`, without the slices that a rewrite has removed."""
+    removed = overlay.removed_count(index, name)
+    if not removed:
+        return above, stored
+
+    def kept(slices: list[Slice]) -> list[Slice]:
+        return [piece for piece in slices if not overlay.is_removed(index, (name, *piece))]
+
+    return kept(above), lambda most: kept(stored(most + removed))[:most]

@@ -115,9 +115,10 @@ class Writer:
         async with self._using(WRITE_TIMEOUT_S) as connection:
             if self.synced == number:
                 return
-            if layer.meta and not self._fsync:
-                # Metadata is always durable, because it identifies a node to its peers.
-                await connection.execute("BEGIN; SET LOCAL synchronous_commit = on")
+            # Metadata is always durable, because it identifies a node to its peers.
+            is_durable = self._fsync or bool(layer.meta)
+            if is_durable != self._fsync or log_tables.needs_transaction(layer):
+                await connection.execute(f"BEGIN; SET LOCAL synchronous_commit = {is_durable}")
                 await log_tables.write(connection, incarnation, numbered, log_ids)
                 await connection.execute("COMMIT")
             else:

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit, urlunsplit
 import asyncpg
 import pytest
 
+from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import (
     ForeignDirectory,
     FormatTooNew,
@@ -138,8 +139,8 @@ async def test_a_newer_schema_is_rejected_and_left_unchanged(made: Any, target: 
 
 
 async def test_a_newer_log_format_is_rejected(made: Any, target: Target) -> None:
-    await made.execute("UPDATE store SET log_format = log_format + 1")
-    with pytest.raises(FormatTooNew, match=r"log format 3.*start the newer version"):
+    await made.execute(f"UPDATE store SET log_format = {FORMAT_WITH_DELETIONS + 1}")
+    with pytest.raises(FormatTooNew, match=r"log format 4.*start the newer version"):
         await prepare(made, target, OURS)
 
 

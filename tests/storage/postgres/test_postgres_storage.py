@@ -40,6 +40,7 @@ from tests.storage.contract import (
 )
 from tests.storage.logs import LogModel
 from tests.storage.postgres_server import LossyProxy, PostgresServer
+from tests.storage.scavenge_contract import ScavengeContract
 
 
 def open_postgres(url: str, **changed: object) -> PostgresStorage:
@@ -106,7 +107,7 @@ class PostgresBackend:
         return True
 
 
-class TestPostgresContract(StorageContract):
+class TestPostgresContract(StorageContract, ScavengeContract):
     @pytest.fixture
     def backend(self, postgres_url: str) -> Backend:
         return PostgresBackend(postgres_url)
