@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol, TypeVar
+from collections.abc import Awaitable, Iterable
+from typing import Any, Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import AppendRequest, ReadRequest
 from allsource.node.requests.context import Reply
@@ -42,3 +43,22 @@ async def asked(submit: SubmitOwn, request: AppendRequest | ReadRequest, kind: t
         raise result
     assert isinstance(result, kind)
     return result
+
+
+def within(submit: SubmitOwn, timeout_ms: int) -> SubmitOwn:
+    """`submit` with a caller's timeout in place of `TIMEOUT_MS`."""
+
+    def timed(request: AppendRequest | ReadRequest, **options: Any) -> None:
+        submit(request, **{**options, "timeout_ms": timeout_ms})
+
+    return timed
+
+
+async def together(requests: Iterable[Awaitable[_T]]) -> list[_T]:
+    """Await the requests concurrently. Raises the first error, but only when all of them have ended."""
+    results = []
+    for outcome in await asyncio.gather(*requests, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results

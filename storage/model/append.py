@@ -69,6 +69,7 @@ from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
     DELETIONS,
     OWN,
+    POLICY_STREAM,
     check_name,
     check_own_stream,
     check_stream_id,
@@ -77,6 +78,7 @@ from allsource.storage.model.partition import (
     partition_of,
     tag_of,
 )
+from allsource.storage.model.retention import Policies, policies_in, policy_chunks
 
 TIME_MARK = "$time"
 """See `with_time`."""
@@ -239,6 +241,18 @@ def deletion_in(request: AppendRequest) -> Deletion | None:
     return command_in(part.chunks)
 
 
+def policy_request(policies: Policies, event_id: bytes, version: int) -> AppendRequest:
+    """The append that replaces the retention policies of this version, which is 0 before the first."""
+    return AppendRequest((AppendPart(POLICY_STREAM, version, policy_chunks(policies, event_id)),))
+
+
+def policies_set_by(request: AppendRequest) -> Policies:
+    """The policies in an untrusted append to `POLICY_STREAM`. Raises `InvalidRequest`."""
+    part = request.parts[0]
+    is_alone = len(request.parts) == 1 and not request.marks and part.stream == POLICY_STREAM
+    return policies_in(part.chunks if is_alone and part.expected >= 0 else ())
+
+
 def with_time(request: AppendRequest, timestamp_us: int) -> AppendRequest:
     """The request, asking the leader to give its events this timestamp. The time travels as a reserved
     mark, which a leader that cannot honour it rejects."""
@@ -365,7 +379,10 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
                 f" {shown(expected)}"
             )
         if not own and stream[:1] == OWN and deletion_in(request) is None:
-            check_own_stream(stream, expected)
+            if stream == POLICY_STREAM:
+                policies_set_by(request)
+            else:
+                check_own_stream(stream, expected)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
     if request.marks:

@@ -7,6 +7,8 @@ group's mark past it.
 
 from __future__ import annotations
 
+import zlib
+
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import GROUPS, check_name, partition_of
 
@@ -89,6 +91,21 @@ def crashes_mark(name: str) -> str:
 def table_mark(name: str) -> str:
     """The name of the mark that is 1 if the last claim kept its position in a table, and otherwise 0."""
     return f"{_MARKS}{name}/table"
+
+
+def scope_mark(name: str) -> str:
+    """The name of the mark that stores which streams a claim follows (`scope_of`), for retention."""
+    return f"{_MARKS}{name}/scope"
+
+
+def scope_of(prefix: str) -> int:
+    """A stream prefix as a number that fits into a mark: its length and checksum. 0 means all streams."""
+    return len(prefix) << 32 | zlib.crc32(prefix.encode())
+
+
+def is_in_scope(stream: str, scope: int) -> bool:
+    """Whether a stream begins with the prefix of this scope. A checksum collision errs towards True."""
+    return scope_of(stream[: scope >> 32]) == scope
 
 
 def skip_mark(name: str) -> str:

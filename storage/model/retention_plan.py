@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import Deletion, state_at, truncation
+from allsource.storage.model.groups import is_in_scope
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for, stored_policies
@@ -37,11 +38,12 @@ class Store(Log, Protocol):
 
 
 class GroupPosition(NamedTuple):
-    """A consumer group that follows the streams under `prefix` has handled a partition up to `position`."""
+    """A consumer group that has handled a partition up to `position`."""
 
     group: str
     position: int
-    prefix: str = ""
+    scope: int = 0
+    """The streams that it follows (`groups.scope_of`); by default all."""
 
 
 class Expired(NamedTuple):
@@ -202,7 +204,7 @@ class _Stream:
             before, is_due = max(before, beyond), True
         if before == first or not is_due:
             return None
-        group = next((group for group in limits.groups if self._name.startswith(group.prefix)), None)
+        group = next((group for group in limits.groups if is_in_scope(self._name, group.scope)), None)
         allowed = before if group is None else self._first_after(group.position, before)
         held_by = group.group if group and allowed < before else ""
         return Expired(

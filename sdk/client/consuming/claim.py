@@ -23,6 +23,8 @@ from allsource.storage.model.groups import (
     deleted_mark,
     mark_of_group,
     parking_mark,
+    scope_mark,
+    scope_of,
     skip_mark,
     table_mark,
 )
@@ -57,10 +59,16 @@ class Claim(NamedTuple):
 
 
 async def claim(
-    marks: Marks, group: str, partition: int, table: Table | None, begin: Callable[[], Awaitable[int]]
+    marks: Marks,
+    group: str,
+    partition: int,
+    table: Table | None,
+    begin: Callable[[], Awaitable[int]],
+    prefix: str = "",
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
-    if another member was first, and the errors of the client's calls.
+    if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
+    member follows, so that retention does not wait for the group in others.
 
     The start of a group is determined once and stored before any event is handled, because a successor that
     looked for the end again would skip newer events. Until it is stored, a second mark holds the claim's
@@ -78,7 +86,8 @@ async def claim(
         parking = Mark(parking_mark(group), random.getrandbits(48), generation)
         taken = [Mark(mark_of_group(group), position, generation), Mark(claim_mark(group), 0, generation)]
         kind = Mark(table_mark(group), int(table is not None), generation)
-        await marks.move_marks(partition, [*taken, parking, kind, *others])
+        scope = Mark(scope_mark(group), scope_of(prefix), generation)
+        await marks.move_marks(partition, [*taken, parking, kind, scope, *others])
         return parking
 
     is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)

@@ -6,6 +6,7 @@ import pytest
 
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.deletions import deletion, erasure, state_at
+from allsource.storage.model.groups import scope_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.retention_plan import PAUSE_MIN_US, GroupPosition, Planner
 from allsource.storage.model.retention_sizes import PrefixSize
@@ -97,7 +98,11 @@ def test_only_the_longest_prefix_applies(writer):
 def test_the_slowest_group_that_follows_a_stream_holds_it_back(writer):
     writer.write(writer.request(B, 2), writer.request(A, 4))
     append(writer, A, 6)
-    groups = [GroupPosition("fast", 9), GroupPosition("slow", 4, "s"), GroupPosition("other", 0, "x")]
+    groups = [
+        GroupPosition("fast", 9),
+        GroupPosition("slow", 4, scope_of("s")),
+        GroupPosition("other", 0, scope_of("x")),
+    ]
     planner = planner_of(writer, max_count=2)
     (found,) = apply(writer, planner, groups=groups)
     assert (found.before, found.events, found.held, found.held_by) == (3, 2, 6, "slow")
