@@ -96,6 +96,8 @@ class Group:
         self.durable_index = state.last_index
         self.leader_commit = self.commit
         """The highest commit index that a leader has reported. It may be past the end of this log."""
+        self._complete_at = (self.term, NEVER)
+        """The `(term, index)` from which `is_complete` holds. After a start, a leader must tell it."""
         self.now_out: list[tuple[str, Message]] = []
         self._saved = state.hard
         self._reported_role = RoleChange(self.partition, self.term, self.role, self.leader)
@@ -148,6 +150,8 @@ class Group:
             if line.leader == sender:
                 self._on_leader_contact(sender, now)
                 self._follow_commit(line.commit)
+                if self._complete_at[1] == NEVER:
+                    self._complete_at = (line.term, line.commit)
             elif self.leadership is not None:
                 self._on_follower_heartbeat(self.leadership, sender, line, now)
             elif self.leader == sender:
@@ -471,6 +475,8 @@ class Group:
             self._refuse_append(sender, prev, index, term)
             return
         self._take(message.entries, prev)
+        if self.log.deletion_index > prev:
+            self._await_records(message.commit)
         last = message.entries[-1].index if message.entries else prev
         if last > self._verified:
             self._verified = last
@@ -502,6 +508,20 @@ class Group:
         for new in entries[known + 1 :]:
             log.append(new)
         self._environment.touch(self.partition)
+
+    def _await_records(self, commit: int) -> None:
+        """The leader sent entries that may be scavenged. The records that explain them are at or below its
+        commit index, or precede its no-op."""
+        if (self.term, commit) > self._complete_at:
+            self._complete_at = (self.term, commit)
+
+    def is_complete(self, commit: int) -> bool:
+        """Whether the log up to the committed index `commit` has every record that superseded a part of it.
+
+        A replica that catches up can hold a gap in place of a deletion record or a move of a mark, and
+        still lack the later one (rule 43).
+        """
+        return (self.log.term_at(commit) or 0, commit) >= self._complete_at
 
     def _overwritten(self, entry: Entry) -> AllsourceError:
         """The error for a leader's entry in the place of a committed one. After a forced recovery that did
@@ -702,16 +722,23 @@ class Group:
 
         A change of the commit index alone is written only `with_commit`. It needs no sync, because losing
         it only slows the next start a little, unless `ConsensusConfig.syncs_commits` is set.
+
+        The exception is a commit of deletion records or gaps (rule 43). A gap is written together with a
+        commit index that covers it. The entries before a deletion record leave the cache, which would
+        otherwise send followers the data that scavenging has removed from storage.
         """
         saved, has_unwritten = self._saved, self.log.has_unwritten
+        deletes = self.log.deletion_index > saved.commit
         hard = None
         promises = self.term != saved.term or self.vote != saved.vote
-        if promises or (with_commit and self.commit != saved.commit):
+        if promises or ((with_commit or deletes) and self.commit != saved.commit):
             hard = self._saved = HardState(self.term, self.vote, self.commit)
         elif not has_unwritten:
             return None
         keep_from = self.log.last_index + 1 if self.leadership is None else self.leadership.needed_from()
         truncate_from, entries = self.log.take_write(keep_from)
+        if deletes:
+            self.log.evict(min(self.log.deletion_index, self.commit))
         may_be_lost = not (promises or has_unwritten or self._environment.config.syncs_commits)
         return PartitionWrite(self.partition, hard, truncate_from, entries, may_be_lost)
 

@@ -64,6 +64,8 @@ class RaftLog:
         self._unwritten: list[Entry] = []
         self.has_unwritten = False
         """Whether `take_write` has changes to return."""
+        self.deletion_index = 0
+        """The index of the newest deletion record, rewritten entry or gap that `append` has added."""
         self._note_configuration()
 
     # -- reading
@@ -152,9 +154,11 @@ class RaftLog:
         if entry.kind == CONFIG:
             self._configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
             self._note_configuration()
-        elif entry.kind == GAP:  # the cache holds consecutive indexes only
-            self._tail.clear()
-            self._tail_bytes = 0
+        elif entry.needs_deletions:
+            self.deletion_index = entry.index
+            if entry.kind == GAP:  # the cache holds consecutive indexes only
+                self._tail.clear()
+                self._tail_bytes = 0
         self._tail.append(entry)
         self._tail_bytes += len(entry.record)
         self._unwritten.append(entry)
@@ -218,3 +222,8 @@ class RaftLog:
         ):
             self._tail_bytes -= len(tail.popleft().record)
         return taken
+
+    def evict(self, last: int) -> None:
+        """Drop the cached entries up to index `last`, which storage must have."""
+        while self._tail and self._tail[0].index <= last:
+            self._tail_bytes -= len(self._tail.popleft().record)

@@ -867,6 +867,11 @@ class MultiRaft:
         group = self.groups.get(partition)
         return group.log.lineage if group is not None else ()
 
+    def is_complete(self, partition: int, commit: int) -> bool:
+        """See `Group.is_complete`. False if the partition is not hosted here."""
+        group = self.groups.get(partition)
+        return group is not None and group.is_complete(commit)
+
     def next_index(self, partition: int) -> int:
         """The index of the next entry of a hosted partition."""
         return self.groups[partition].log.last_index + 1

@@ -65,7 +65,7 @@ def check_term(term: int, own: int, partition: int) -> None:
 def check_append(message: Append) -> None:
     """Reject an append that is inconsistent in itself, regardless of our log."""
     partition, term = message.partition, message.prev_term
-    if term > message.term or message.prev_index + len(message.entries) > INDEX_MAX:
+    if term > message.term:
         raise ProtocolViolation(
             f"partition {partition}: an append of term {message.term} cannot follow entry "
             f"{message.prev_index}/{term}"
@@ -76,9 +76,9 @@ def check_append(message: Append) -> None:
     before: Entry | None = None
     for entry in message.entries:
         index += 1
-        # Only the first entry may be a gap that begins before the append does.
+        # Only the first entry may be a gap that begins before the append does, in the gap's own term.
         begins_here = entry.first_index == index or (
-            before is None and entry.first_index <= index <= entry.index
+            before is None and entry.first_index <= index <= entry.index and entry.term == term
         )
         if not begins_here or not term <= entry.term <= message.term:
             raise ProtocolViolation(
@@ -92,6 +92,8 @@ def check_append(message: Append) -> None:
         if before is not None:
             check_follows(entry, before.next_position, before.timestamp_us)
         index, term, before = entry.index, entry.term, entry
+    if index > INDEX_MAX:
+        raise ProtocolViolation(f"partition {partition}: implausible index {index}")
 
 
 def rest_of_gap(gap: Entry, last_index: int, next_position: int) -> Entry:

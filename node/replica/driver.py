@@ -128,6 +128,7 @@ class Driver(Generic[_W]):
         self.commit_index = self.replica.commit_index
         self.hosts = self.replica.hosts
         self.leader_commit = self.replica.leader_commit
+        self.is_complete = core.is_complete
         self.leader_of = self.replica.leader_of
         self.quorum_is_up = self.replica.quorum_is_up
         self.is_handing_over = self.replica.is_handing_over

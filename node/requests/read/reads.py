@@ -78,6 +78,8 @@ class Confirmer(Protocol):
 
     def leader_commit(self, partition: int) -> int: ...
 
+    def is_complete(self, partition: int, commit: int) -> bool: ...
+
     def lineage(self, partition: int) -> Lineage: ...
 
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
@@ -268,6 +270,11 @@ class Reads:
         assert not isinstance(request, AppendRequest)
         if self._pages.is_scavenged:
             bound = max(bound, self._core.commit_index(context.partition))
+            has_token = context.local and context.min_index > 0 and not context.waits
+            if has_token and not self._core.is_complete(context.partition, bound):
+                context.local = False  # a gap may stand for the token's entry, so the leader must answer
+                self._retry(context)
+                return
         answer: Answer | AllsourceError
         try:
             if request.token and (changed := self._check_history(context, request)) is not None:

@@ -71,7 +71,7 @@ class Core:
     can_propose = is_leader
     propose = is_leader
     entry_term = lineage = is_leader
-    next_index = is_leader
+    next_index = last_timestamp_us = is_complete = is_leader
 
 
 class World:

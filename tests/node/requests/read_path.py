@@ -43,6 +43,7 @@ class Core:
         self.now = 0
         self.told: int | None = None
         """The commit index that the leader has reported. None means the same as this replica's."""
+        self.complete_at = 0
         self.quarantined: list[int] = []
         self.forks: Lineage = ()
         self.barriers: list[tuple[Barrier, int]] = []
@@ -58,6 +59,9 @@ class Core:
 
     def leader_commit(self, partition: int) -> int:
         return self.commit if self.told is None else self.told
+
+    def is_complete(self, partition: int, commit: int) -> bool:
+        return commit >= self.complete_at
 
     def quarantine(self, partition: int, error: Corrupt) -> None:
         self.quarantined.append(partition)

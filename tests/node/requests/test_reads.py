@@ -198,6 +198,16 @@ def test_a_local_read_waits_for_its_token(log: Log) -> None:
     assert late[0].current_version == 7
 
 
+def test_a_replica_that_may_hold_a_gap_for_a_token_passes_the_read_to_the_leader(log: Log) -> None:
+    log.storage.has_deletions = True
+    log.core.commit, log.core.complete_at = 3, 4
+    assert len(log.ask(ReadStream("a", local=True), local=True)) == 1
+    assert log.ask(ReadStream("a", local=True, token="0:2"), local=True) == []
+    assert [context.local for context in log.retried] == [False]
+    log.core.commit = 4
+    assert len(log.ask(ReadStream("a", local=True, token="0:2"), local=True)) == 1
+
+
 def test_a_token_beyond_the_confirmed_log_is_rejected_definitely(log: Log) -> None:
     answers = log.ask(ReadStream("a", token="0:99"), local=False)
     log.core.barriers[0][0].confirmed(6, ok=True)
