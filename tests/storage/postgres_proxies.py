@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import select
 import shutil
 import socket
@@ -21,6 +22,7 @@ def pgbouncer(server: PostgresServer, mode: str, more: str = "") -> Iterator[str
     """The URL of a PgBouncer in front of the server. `more` holds lines for its config file."""
     program = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
     if program is None:
+        assert not os.environ.get("CI_TOOLS_REQUIRED"), "run scripts/deploy-tools"
         pytest.skip("PgBouncer is not installed; on Debian: apt-get install pgbouncer")
     directory = server.directory
     (directory / "users.txt").write_text('"postgres" ""\n')
