@@ -29,6 +29,7 @@ nav:
       - Subscriptions: guides/subscriptions.md
       - Consumer groups: guides/consumer-groups.md
       - Embedded use: guides/embedded.md
+      - Search and analytics: guides/analytics.md
       - Threads, forks and gevent: guides/threads-and-processes.md
       - Typed events: guides/typed-events.md
       - Test your application: guides/testing.md

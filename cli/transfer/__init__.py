@@ -4,6 +4,7 @@
 - `selection` selects events and finds their current end; `newest` reads the latest ones.
 - `lines` encodes an event as a lossless line (pure).
 - `sections` reads and writes export files, plain or zstd.
+- `parquet` writes an export as Parquet files.
 - `source` reads a file or a pipe as text, with bounded read-ahead.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
 - `foreign` finds the stream, type and time in other programs' objects (pure).

@@ -1,12 +1,14 @@
-"""`allsource export`: writes the events of a running cluster as JSON lines."""
+"""`allsource export`: writes the events of a running cluster as JSON lines or Parquet files."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -27,7 +29,6 @@ from allsource.cli.transfer.lines import (
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.sections import (
     COMPRESSED,
-    ExistingExport,
     PlainSink,
     ResumedSink,
     Sink,
@@ -37,8 +38,9 @@ from allsource.cli.transfer.sections import (
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event, Subscription
-from allsource.storage.model.errors import HistoryChanged, InvalidRequest
+from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
+from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
@@ -51,7 +53,15 @@ SECTION_S = 5.0
 
 @click.command()
 @target_options
-@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["jsonl", "parquet"], case_sensitive=False),
+    default="jsonl",
+    show_default=True,
+    help="With parquet, FILE is a directory.",
+)
 @click.option("--prefix", help="Only events of streams whose names start with this prefix.")
 @click.option("--tag", help="Only events of the streams with this {tag}.")
 @type_options
@@ -64,13 +74,14 @@ SECTION_S = 5.0
 def export(
     target: Target,
     file: Path,
+    form: str,
     prefix: str | None,
     tag: str | None,
     types: tuple[str, ...],
     not_types: tuple[str, ...],
     from_: str | None,
 ) -> int:
-    """Export events to FILE as JSON lines.
+    """Export events to FILE as JSON lines or Parquet.
 
     `-` is standard output. A FILE that ends in .zst is compressed.
 
@@ -80,12 +91,11 @@ def export(
 
     If FILE already contains an export, the command resumes where that export ended or was interrupted. Run
     it again with the same options to add new events.
+
+    --format parquet writes one directory for each day, for DuckDB, Polars or Spark. It needs the extra
+    `parquet`.
     """
-    if is_misnamed(file):
-        raise click.UsageError(
-            f"{file} would not be compressed: only names that end in {COMPRESSED} are. For other formats,"
-            " use a pipe: allsource export - | gzip > FILE.gz"
-        )
+    _check_destination(file, form)
     given = {"prefix": prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
     what = {name: value for name, value in given.items() if value}
     selection = selection_of(None, tag, None, prefix, types, not_types)
@@ -96,7 +106,7 @@ def export(
             "cannot export to a terminal: redirect the output, or view events with `allsource tail`"
         )
     try:
-        run_loop(command.run(target, file))
+        run_loop(command.run_parquet(target, file) if form == "parquet" else command.run(target, file))
     except HistoryChanged as error:
         raise HistoryChanged(
             f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
@@ -109,10 +119,45 @@ def export(
             note(f"{place} is intact up to that point; run the same command to resume")
         raise
     note(f"{command.progress.events:,} events exported to {place}")
+    if command.deleted:
+        note(f"{command.deleted:,} events were deleted before the export reached them")
     return 0
 
 
-def _claim(file: Path, opened: BinaryIO) -> None:
+def _check_destination(file: Path, form: str) -> None:
+    if form == "parquet":
+        if str(file) == "-" or (file.exists() and not file.is_dir()):
+            raise click.UsageError("--format parquet writes several files: name a directory")
+        if find_spec("pyarrow") is None:
+            raise click.ClickException("--format parquet needs pyarrow: pip install 'allsource[parquet]'")
+    elif file.is_dir() or file.suffix == ".parquet":
+        raise click.UsageError(f"{file} cannot take JSON lines: name a file, or pass --format parquet")
+    elif is_misnamed(file):
+        raise click.UsageError(
+            f"{file} would not be compressed: only names that end in {COMPRESSED} are. For other formats,"
+            " use a pipe: allsource export - | gzip > FILE.gz"
+        )
+
+
+@contextmanager
+def _claimed_directory(path: Path) -> Iterator[None]:
+    """Create and lock a directory. A new one is removed if it stays empty because the export fails."""
+    is_new = not path.exists()
+    path.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as closing:
+        if IS_POSIX:
+            descriptor = os.open(path, os.O_RDONLY)
+            closing.callback(os.close, descriptor)
+            _claim(path, descriptor)
+        try:
+            yield
+        except BaseException:
+            if is_new and not any(path.iterdir()):
+                path.rmdir()
+            raise
+
+
+def _claim(file: Path, opened: BinaryIO | int) -> None:
     """Lock the file against a concurrent export."""
     if not IS_POSIX:
         return
@@ -129,6 +174,8 @@ class Export:
 
     def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
         self.progress = ProgressLine("exported")
+        self.deleted = 0
+        """How many events were deleted before the export reached them."""
         self._selection = selection
         self._start = start
         self._what = what
@@ -138,7 +185,7 @@ class Export:
     async def run(self, target: Target, path: Path) -> None:
         async with target.connect() as client:
             now = await EndPositions.of(client, self._selection)
-            header = self._header(await client.cluster())
+            header = await self._header(client)
             if str(path) == "-":
                 await self._start_new(client, now, header, PlainSink(sys.stdout.buffer))
                 return
@@ -147,13 +194,37 @@ class Export:
                 if found is None:
                     await self._start_new(client, now, header, sink_for(path, file))
                     return
-                self._check_same(path, found, header)
+                self._check_same(path, found.header, header)
                 async with subscribed(client, self._selection, after=found.mark.after) as events:
                     self._count = found.mark.count
                     sink = ResumedSink(path, file, found.size)
                     if found.mark.continues and not now.missing(events.cursor):
                         sink.end_section(SectionEnd.at(events.cursor, self._count, continues=False))
                     await self._write(events, now, sink)
+
+    async def run_parquet(self, target: Target, path: Path) -> None:
+        from allsource.cli.transfer.parquet import Dataset
+
+        async with target.connect() as client:
+            now = await EndPositions.of(client, self._selection)
+            header = await self._header(client)
+            with _claimed_directory(path):
+                dataset = Dataset(path)
+                if dataset.last is None:
+                    subscription = subscribed(client, self._selection, start=self._start)
+                else:
+                    self._check_same(path, dataset.last.header, header)
+                    subscription = subscribed(client, self._selection, after=dataset.last.cursor)
+                async with subscription as events:
+                    cursor = events.cursor
+                    try:
+                        async with reporting_outages(events):
+                            async for exported, cursor in self._batches(events, now):
+                                if dataset.add(exported):
+                                    await asyncio.to_thread(dataset.end_section, header, cursor)
+                    finally:
+                        self.progress.end()
+                    await asyncio.to_thread(dataset.end_section, header, cursor)
 
     @contextmanager
     def _opened(self, path: Path) -> Iterator[BinaryIO]:
@@ -176,19 +247,22 @@ class Export:
             sink.end_section(SectionEnd.at(events.cursor, 0, continues=now.missing(events.cursor) > 0))
             await self._write(events, now, sink)
 
-    def _check_same(self, path: Path, found: ExistingExport, header: Header) -> None:
+    def _check_same(self, path: Path, found: Header, header: Header) -> None:
         """Raise `InvalidRequest` unless this run continues the export in the file."""
-        foundings = {founding_digest(found.header.export), founding_digest(header.export)} - {""}
-        if found.header.cluster_id != header.cluster_id or len(foundings) > 1:
+        foundings = {founding_digest(found.export), founding_digest(header.export)} - {""}
+        if found.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
-        if found.header.events != msgspec.to_builtins(self._what):
+        if found.events != msgspec.to_builtins(self._what):
             raise InvalidRequest(
-                f"{path} was exported with {_options(found.header.events)}, but this command has"
+                f"{path} was exported with {_options(found.events)}, but this command has"
                 f" {_options(self._what)}: use the same options or another file"
             )
 
-    def _header(self, view: Mapping[str, Any]) -> Header:
+    async def _header(self, client: Client) -> Header:
+        view = await client.cluster()
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
+        with suppress(AccessDenied):  # `import` then finds the missing versions itself
+            whole = whole and not await client.list_streams(prefix=DELETIONS, limit=1)
         return Header(
             export=new_export_id(view.get("founding_id", "")),
             cluster_id=view["cluster_id"],
@@ -197,36 +271,40 @@ class Export:
             whole_streams=whole,
         )
 
+    async def _batches(
+        self, events: Subscription, now: EndPositions
+    ) -> AsyncIterator[tuple[list[Event], str]]:
+        """Yield the events up to `now`, except those of consumer groups, and each batch's cursor."""
+        if not (total := now.missing(events.cursor)):
+            return
+        async for batch in events.batches():
+            exported = [event for event in batch.events if not is_group_event(event.stream, event.type)]
+            missing = now.missing(batch.cursor)
+            self.deleted += batch.deleted
+            self.progress.passed(len(exported), 1 - missing / total)
+            yield exported, batch.cursor
+            if not missing:
+                return
+
     async def _write(self, events: Subscription, now: EndPositions, sink: Sink) -> None:
         """Write the events up to `now`. On cancellation, the events written so far are kept."""
-        missing = total = now.missing(events.cursor)
-        if not total:
-            return
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
         try:
             async with reporting_outages(events):
-                async for batch in events.batches():
-                    lines = _lines(batch.events)
-                    sink.write(b"".join(lines))
-                    cursor, missing = batch.cursor, now.missing(batch.cursor)
-                    size += sum(map(len, lines))
-                    self._count += len(lines)
-                    self.progress.passed(len(lines), 1 - missing / total)
-                    if size >= SECTION_BYTES or time.monotonic() >= ends or not missing:
-                        sink.end_section(SectionEnd.at(cursor, self._count, continues=missing > 0))
+                async for exported, cursor in self._batches(events, now):
+                    text = b"".join(map(event_bytes, exported))
+                    sink.write(text)
+                    size += len(text)
+                    self._count += len(exported)
+                    continues = now.missing(cursor) > 0
+                    if size >= SECTION_BYTES or time.monotonic() >= ends or not continues:
+                        sink.end_section(SectionEnd.at(cursor, self._count, continues=continues))
                         size, ends = 0, time.monotonic() + SECTION_S
-                    if not missing:
-                        return
         except asyncio.CancelledError:
-            sink.end_section(SectionEnd.at(cursor, self._count, continues=missing > 0))
+            sink.end_section(SectionEnd.at(cursor, self._count, continues=now.missing(cursor) > 0))
             raise
         finally:
             self.progress.end()
-
-
-def _lines(events: Sequence[Event]) -> list[bytes]:
-    """Encode the events, omitting the internal events of consumer groups."""
-    return [event_bytes(event) for event in events if not is_group_event(event.stream, event.type)]
 
 
 def _options(what: dict[str, Any]) -> str:
