@@ -13,6 +13,7 @@ the API that they share.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
@@ -23,6 +24,7 @@ from allsource.config.placeholders import exists_literally, variable_in
 from allsource.config.schema import Limits
 from allsource.config.text_file import padding_of
 from allsource.storage.embedded.log_repository import LogRepository
+from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.files.format import STANDALONE
 from allsource.storage.interface import Storage
@@ -48,9 +50,13 @@ class InMemoryEventStreamRepository(LogRepository):
 
     _compresses = False
 
-    def __init__(self, *, limits: Limits | None = None) -> None:
+    def __init__(
+        self, *, limits: Limits | None = None, deduplication_window_s: float = DEDUPLICATION_WINDOW_S
+    ) -> None:
         super().__init__(
-            lambda: open_storage(backend="memory", cluster_id=_CLUSTER, node_id=_NODE), limits=limits
+            lambda: open_storage(backend="memory", cluster_id=_CLUSTER, node_id=_NODE),
+            limits=limits,
+            deduplication_window_s=deduplication_window_s,
         )
 
 
@@ -62,14 +68,24 @@ class RocksDBEventStreamRepository(LogRepository):
     """
 
     def __init__(
-        self, path: Path | str, *, durability: str = "fsync", limits: Limits | None = None
+        self,
+        path: Path | str,
+        *,
+        durability: str = "fsync",
+        limits: Limits | None = None,
+        deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
         """With `durability="os"`, an append returns before the fsync. Its events survive a crash of this
-        process, but not a power loss."""
+        process, but not a power loss. A retried append is recognized for at least `deduplication_window_s`
+        after its events were deleted."""
         wanted = limits or Limits()
         self._path = Path(path)
         self._durability = durability
-        super().__init__(lambda: self._open(wanted.disk_free_bytes_min), limits=wanted)
+        super().__init__(
+            lambda: self._open(wanted.disk_free_bytes_min),
+            limits=wanted,
+            deduplication_window_s=deduplication_window_s,
+        )
 
     def _open(self, disk_free_bytes_min: int) -> Storage:
         check_rocksdb_can_run()
@@ -90,7 +106,8 @@ def open_repository(address: str) -> EventStreamRepository:
     """Return the repository at a URL. It opens when its `async with` begins.
 
     * ``memory://``
-    * ``rocksdb:///absolute/path``; add ``?durability=os`` to skip the fsync
+    * ``rocksdb:///absolute/path``; add ``?durability=os`` to skip the fsync, or
+      ``?deduplication_window_s=SECONDS``
     * ``postgresql://user:password@host/database``; add ``?schema=NAME`` for another schema. libpq's
       ``host=HOST dbname=DATABASE`` and SQLAlchemy's ``postgresql+DRIVER://`` work too
     * ``allsource://host:port,host:port?secret=...`` for a cluster; ``ALLSOURCE_SECRET`` can hold the secret
@@ -127,11 +144,18 @@ def _rocksdb(address: str) -> EventStreamRepository:
     parts = urlsplit(address)
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     durability = options.pop("durability", "fsync")
+    window = options.pop("deduplication_window_s", str(int(DEDUPLICATION_WINDOW_S)))
     is_path = parts.path and not parts.netloc and not parts.fragment
-    if not is_path or options or durability not in ("fsync", "os"):
+    if (
+        not is_path
+        or options
+        or durability not in ("fsync", "os")
+        or not re.fullmatch("[0-9]{1,18}", window)
+    ):
         raise InvalidRequest(
             "invalid address: use rocksdb:///absolute/path (three slashes), optionally with"
-            " ?durability=fsync or os; in the path, write #, ? and % as %23, %3F and %25"
+            " ?durability=fsync or os, and deduplication_window_s=SECONDS; in the path,"
+            " write #, ? and % as %23, %3F and %25"
         )
     path = unquote(parts.path)
     is_mistyped = ("$" in parts.path and variable_in(path)) or padding_of(parts.path)
@@ -140,7 +164,7 @@ def _rocksdb(address: str) -> EventStreamRepository:
             f"the path {path!r} has an unexpanded variable, or white space at its end; correct it, or keep"
             " it by writing $ as %24 and a space as %20"
         )
-    return RocksDBEventStreamRepository(path, durability=durability)
+    return RocksDBEventStreamRepository(path, durability=durability, deduplication_window_s=int(window))
 
 
 def _postgres(address: str) -> EventStreamRepository:

@@ -22,6 +22,7 @@ link      the client behind a `ClusterRepository`
 
 from allsource.repository.blocking import BlockingRepository
 from allsource.repository.cluster import ClusterRepository
+from allsource.storage.embedded.scavenging import ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed
 from allsource.storage.model.errors import (
@@ -51,6 +52,7 @@ __all__ = [
     "ForeignDirectory",
     "FormatTooNew",
     "FormatTooOld",
+    "ScavengeResult",
     "StorageFault",
     "open_repository",
 ]

@@ -14,14 +14,16 @@ from typing import Any, TypeVar
 
 from allsource.client.blocking_subscription import BlockingSubscription
 from allsource.storage.concurrency.loop_thread import LoopThread
+from allsource.storage.embedded.scavenging import ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.retention import PolicyArguments, RetentionPolicy
 from allsource.storage.model.streams import EventStream
 from allsource.storage.repository import open_repository
-from allsource.storage.subscriptions.subscription import Start
+from allsource.storage.subscriptions.subscription import OnDeleted, Start
 
 _T = TypeVar("_T")
 
@@ -128,6 +130,36 @@ class BlockingRepository:
         """See `EventStreamRepository.move_marks`."""
         return self._write(self._events.move_marks(partition, marks))
 
+    # -- deleting
+
+    def truncate(self, stream: str, before: int, *, expected_version: Expectation = "any") -> AppendResult:
+        """See `EventStreamRepository.truncate`."""
+        return self._write(self._events.truncate(stream, before, expected_version=expected_version))
+
+    def delete(
+        self, stream: str, *, forever: bool = False, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """See `EventStreamRepository.delete`."""
+        return self._write(self._events.delete(stream, forever=forever, expected_version=expected_version))
+
+    def erase(
+        self, stream: str, versions: Iterable[int] | None = None, *, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """See `EventStreamRepository.erase`."""
+        return self._write(self._events.erase(stream, versions, expected_version=expected_version))
+
+    def retention(self) -> list[RetentionPolicy]:
+        """See `EventStreamRepository.retention`."""
+        return self._wait(self._events.retention())
+
+    def set_retention(self, policies: PolicyArguments) -> None:
+        """See `EventStreamRepository.set_retention`."""
+        self._write(self._events.set_retention(policies))
+
+    def scavenge(self) -> ScavengeResult:
+        """See `EventStreamRepository.scavenge`."""
+        return self._write(self._events.scavenge())
+
     # -- reading
 
     def read_stream(
@@ -227,6 +259,8 @@ class BlockingRepository:
         not_types: Iterable[str] = (),
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> BlockingSubscription:
         """See `EventStreamRepository.subscribe`."""
         subscription = self._events.subscribe(
@@ -238,6 +272,8 @@ class BlockingRepository:
             not_types=not_types,
             after=after,
             start=start,
+            on_deleted=on_deleted,
+            notices=notices,
         )
         return BlockingSubscription(self._thread, subscription)
 

@@ -29,7 +29,7 @@ from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import EntityId
-from allsource.storage.subscriptions.subscription import Start, Subscription
+from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
 
 class ClusterRepository(EventStreamRepository):
@@ -138,7 +138,7 @@ class ClusterRepository(EventStreamRepository):
         return await self._link.collect(read, partition, most)
 
     async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
-        partition, start, most, backward, types, since_us, until_us = wanted
+        partition, start, most, backward, types, since_us, until_us, _ = wanted
         if types is not None and not types:
             return []
         read = ReadPartition(
@@ -173,6 +173,8 @@ class ClusterRepository(EventStreamRepository):
         not_types: Iterable[str] = (),
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> Subscription:
         """See `EventStreamRepository.subscribe`. Any replica can serve it, so it survives a node
         failure."""
@@ -185,6 +187,8 @@ class ClusterRepository(EventStreamRepository):
             not_types=not_types,
             after=after,
             start=start,
+            on_deleted=on_deleted,
+            notices=notices,
         )
 
     # -- copies

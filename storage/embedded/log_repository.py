@@ -1,7 +1,10 @@
 """A repository on top of `Storage`, the interface that nodes also use, in memory or in RocksDB.
 
 The repository is the only writer of each log, so it never truncates and every entry is committed. A read
-returns only when everything that it found is durable.
+returns only when everything that it found is durable, including the deletions that it applied.
+
+Scavenging rewrites entries whenever another task awaits. A read therefore looks up slices, their entries
+and the deletion states without awaiting in between.
 """
 
 from __future__ import annotations
@@ -11,14 +14,16 @@ import heapq
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
-from typing import NamedTuple, Self, TypeVar
+from typing import Self, TypeVar
 
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.embedded.group_sync import GroupSync
+from allsource.storage.embedded.live_events import SliceRange, events_of_entry, events_of_slice, state_in
 from allsource.storage.embedded.queries import (
     NO_LIMIT,
     PartitionRead,
@@ -26,6 +31,7 @@ from allsource.storage.embedded.queries import (
     StreamsRead,
     TagRead,
 )
+from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
@@ -38,10 +44,19 @@ from allsource.storage.model.append import (
     result_of,
     result_of_retry,
 )
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.deletions import DeletionState, head_of, state_at
+from allsource.storage.model.deletions import (
+    Deletion,
+    DeletionState,
+    DeletionView,
+    DeletionViews,
+    head_of,
+    listed,
+    state_at,
+)
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
-from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault
+from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault, StreamDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Fork, Lineage
 from allsource.storage.model.log import (
@@ -54,7 +69,10 @@ from allsource.storage.model.log import (
     TagSlice,
     forks_in,
 )
-from allsource.storage.model.partition import EntityId, partition_of, partition_of_tag
+from allsource.storage.model.partition import POLICY_STREAM, EntityId, partition_of, partition_of_tag
+from allsource.storage.model.retention_plan import Planner
+from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.subscriptions import Track
 
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 _SCAN_BYTES = 1 << 20
@@ -63,6 +81,8 @@ _BACKWARD_ENTRIES = 64
 _ENTRIES_AT_ONCE = 32
 _SLICES = 256
 _PAGE = 1000
+_TRUNCATIONS_AT_ONCE = 64
+"""How many truncations of a retention round share a sync."""
 
 _Slice = TypeVar("_Slice", StreamSlice, TagSlice)
 
@@ -76,9 +96,10 @@ class LogRepository(EventStreamRepository):
         *,
         limits: Limits | None = None,
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
+        deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
         """`opener` may block. It is called in a thread when the `async with` begins."""
-        super().__init__(limits=limits, clock_us=clock_us)
+        super().__init__(limits=limits, clock_us=clock_us, deduplication_window_s=deduplication_window_s)
         self._opener = opener
         self._is_entered = False
         self._opened: Storage | None = None
@@ -89,6 +110,10 @@ class LogRepository(EventStreamRepository):
         """The current end of each partition's log."""
         self._durable: dict[int, int] = {}
         """The last synced index of each partition."""
+        self._views: DeletionViews
+        self._planner: Planner | None = None
+        self._purging: asyncio.Future[None] | None = None
+        """The newest purge. Its thread outlives a caller that is cancelled."""
 
     async def __aenter__(self) -> Self:
         if self._is_entered:  # reopening would lose the events of an in-memory store
@@ -97,13 +122,17 @@ class LogRepository(EventStreamRepository):
         opening: Future[Storage] = Future()
         try:
             await in_thread(_open, self._opener, opening)
-            self._sync = GroupSync(opening.result())
+            storage = opening.result()
+            policies = storage.head(partition_of(POLICY_STREAM, storage.partition_count), POLICY_STREAM)
+            self._sync = GroupSync(storage)
         except BaseException:
             self._is_entered = False
             opening.add_done_callback(_close_again)  # if cancelled, the thread keeps running
             raise
-        self._opened, self._process = opening.result(), os.getpid()
+        self._opened, self._process = storage, os.getpid()
         self._ends, self._durable = {}, {}
+        self._views, self._planner, self._purging = DeletionViews(storage), None, None
+        self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
         return self
 
     async def __aexit__(
@@ -114,7 +143,10 @@ class LogRepository(EventStreamRepository):
         self._news.tell()  # subscriptions then find that the repository is closed
         if storage is not None and self._process == os.getpid():  # a child must not close its parent's
             try:
-                await self._sync.close()
+                try:
+                    await self._scavenger.close()
+                finally:
+                    await self._sync.close()
             finally:  # even if this task is cancelled, or the storage would stay locked
                 # Use a thread, because closing waits for a running checkpoint and a final sync.
                 await in_thread(storage.close)
@@ -133,8 +165,8 @@ class LogRepository(EventStreamRepository):
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decide(request, checked, _Log(storage, partition)):
             case DuplicateIds((index, ordinal)):
-                await self._wait_until_durable(partition, index)
                 entry = storage.entries_at(partition, [index])[0]
+                await self._wait_until_durable(partition, index)
                 answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
                 if isinstance(answer, EventIdConflict):
                     raise answer
@@ -181,6 +213,66 @@ class LogRepository(EventStreamRepository):
             self._durable[partition] = end.last_index
         return end
 
+    # -- scavenging
+
+    async def _scavenge(self, run: Run) -> ScavengeResult:
+        expired, removed = await self._expire(run), 0
+        if not self._storage.has_deletions:  # pruning marks would lock out the previous release
+            return ScavengeResult(0, 0)
+        for partition in range(self.partition_count):
+            bound = await self._durable_end(partition)
+            scavenge = Scavenge(self._storage, partition, bound, run.forget_until_us)
+            for _ in scavenge.steps():
+                await self._pause(run)
+            removed += scavenge.removed_bytes
+        if self._purging is not None:
+            await asyncio.wait([self._purging])
+        purge = partial(self._storage.purge, complete=run.is_thorough)
+        self._purging = asyncio.ensure_future(in_thread(purge))
+        self._purging.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.shield(self._purging)
+        return ScavengeResult(expired, removed)
+
+    async def _expire(self, run: Run) -> int:
+        """Apply the retention policies, and return how many events they deleted."""
+        if not run.policies:
+            return 0
+        if self._planner is None or self._planner.policies != run.policies:
+            self._planner = Planner(self._storage, run.policies)
+        bounds = {one: await self._durable_end(one) for one in range(self.partition_count)}
+        steps = self._planner.round(run.now_us, bounds, exact=run.is_thorough)
+        due: list[Deletion] = []
+        count = 0
+        for expired in steps:
+            if expired is not None and (command := expired.command):
+                due.append(command)
+                count += expired.events
+            if len(due) == _TRUNCATIONS_AT_ONCE and not await self._truncate(due, run):
+                return count
+            await self._pause(run)
+        await self._truncate(due, run)
+        return count
+
+    async def _truncate(self, due: list[Deletion], run: Run) -> bool:
+        """Carry out the truncations and empty the list. Returns False if the policies have changed."""
+        if await self._policies() != run.policies:
+            return False
+        await asyncio.gather(*map(self._remove, due))
+        due.clear()
+        return True
+
+    async def _pause(self, run: Run) -> None:
+        """Raises `StorageFault` if the storage was closed meanwhile, so that no further step touches it."""
+        storage = self._storage
+        await run.pause()
+        if self._storage is not storage:
+            raise StorageFault("this repository was closed while it scavenged")
+
+    async def _durable_end(self, partition: int) -> int:
+        index = self._end(partition).last_index
+        await self._wait_until_durable(partition, index)
+        return index
+
     # -- reading
 
     def _lineage(self, partition: int) -> Lineage:
@@ -190,13 +282,32 @@ class LogRepository(EventStreamRepository):
             Fork(entry.first_position - 1, fork.history) for entry, fork in zip(entries, forks, strict=True)
         )
 
+    async def _newest(self, track: Track) -> int:
+        kind, partition, name = track
+        if kind == "stream":
+            partition = self._holder_of(name, partition)
+        storage, end = self._storage, self._end(partition)
+        number, index = end.next_position - 1, end.last_index
+        if kind == "tag":
+            number, index = storage.tag_head(partition, name) or (0, 0)
+        elif kind == "stream":
+            number, index = head_of(storage, partition, name)
+        is_tombstone = number < 0 and state_in(self._view(partition), name).forever
+        await self._wait_until_durable(partition, index)
+        if is_tombstone:
+            raise StreamDeleted(name)
+        return abs(number)
+
     async def _read_stream(self, wanted: StreamRead) -> list[Event]:
         stream, partition, start, most, backward, until_us = wanted
         partition = self._holder_of(stream, partition)
-        head = self._existing_head(partition, stream)
+        head, view = self._existing_head(partition, stream), self._view(partition)
+        state, index = state_in(view, stream), _record_index(view)
         version = _first_wanted(start, head.version, backward=backward)
+        if not backward:
+            version = max(version, state.first_version)
         found: list[Event] = []
-        while len(found) < most and 1 <= version <= head.version:
+        while len(found) < most and state.first_version <= version <= head.version:
             # Each slice has at least one event, and only `until_us` can exclude it.
             at_once = _SLICES if until_us is not None else min(_SLICES, most - len(found))
             slices = self._storage.slices(
@@ -204,17 +315,19 @@ class LogRepository(EventStreamRepository):
             )
             if not slices:
                 break
-            await self._wait_until_durable(partition, max(piece.index for piece in slices))
+            index = max(index, slices[0].index, slices[-1].index)
             in_time = [piece for piece in slices if until_us is None or piece.timestamp_us <= until_us]
             for piece, entry in self._entries_of(partition, in_time):
-                wanted_here = _SliceRange(version, most - len(found), backward)
-                found += _events_of(entry, piece.part, wanted_here, piece.first_version)
+                wanted_here = SliceRange(version, most - len(found), backward)
+                found += events_of_slice(entry, piece.part, wanted_here, piece.first_version, view)
                 if len(found) >= most:
                     break
             last = slices[-1]
             if not backward and until_us is not None and last.timestamp_us > until_us:
                 break
             version = last.first_version - 1 if backward else last.first_version + last.count
+        await self._wait_until_durable(partition, index)
+        state.check_readable(stream, head.version)
         return found
 
     def _entries_of(self, partition: int, slices: Sequence[_Slice]) -> Iterator[tuple[_Slice, Entry]]:
@@ -250,18 +363,19 @@ class LogRepository(EventStreamRepository):
             )
             if not slices:
                 break
-            await self._wait_until_durable(partition, max(piece.index for piece in slices))
+            view = self._view(partition)
             for piece, entry in self._entries_of(partition, slices):
                 if types is not None and set(entry.parts[piece.part].types).isdisjoint(types):
                     continue
-                wanted_here = _SliceRange(
-                    number, most - len(found) if types is None else NO_LIMIT, backward
-                )
-                events = _events_of(entry, piece.part, wanted_here, piece.first_number)
+                wanted_here = SliceRange(number, most - len(found) if types is None else NO_LIMIT, backward)
+                events = events_of_slice(entry, piece.part, wanted_here, piece.first_number, view)
                 found += [event for event in events if types is None or event.type in types]
                 if len(found) >= most:
                     break
             last_piece = slices[-1]
+            await self._wait_until_durable(
+                partition, max(slices[0].index, last_piece.index, _record_index(view))
+            )
             number = last_piece.first_number - 1 if backward else last_piece.first_number + last_piece.count
             await asyncio.sleep(0)  # a long scan must not block the loop
         return found[:most]
@@ -274,7 +388,7 @@ class LogRepository(EventStreamRepository):
         return found
 
     async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
-        partition, start, most, backward, types, since_us, until_us = wanted
+        partition, start, most, backward, types, since_us, until_us, records = wanted
         newest = self._end(partition).next_position - 1
         low, high = (1, newest) if start is None else _span(start, newest, backward)
         if low > high:
@@ -286,36 +400,42 @@ class LogRepository(EventStreamRepository):
             last = min(last, self._first_index_at(partition, until_us + 1) - 1)
         found: list[Event] = []
         at_once = most if types is None else _SCAN_ENTRIES
-        async for entry in self._walk(partition, first, last, at_once, backward=backward):
-            events = [
-                event
-                for event in entry.events()
-                if low <= event.position <= high and (types is None or event.type in types)
-            ]
-            found += reversed(events) if backward else events
+        async for entries in self._walk(partition, first, last, at_once, backward=backward):
+            view = self._view(partition)
+            for entry in entries:
+                events = [
+                    event
+                    for event in events_of_entry(entry, view, records=records)
+                    if low <= event.position <= high and (types is None or event.type in types)
+                ]
+                found += reversed(events) if backward else events
+                if len(found) >= most:
+                    break
+            await self._wait_until_durable(partition, _record_index(view))
             if len(found) >= most:
                 break
         return found[:most]
 
     async def _walk(
         self, partition: int, first: int, last: int, most: int, *, backward: bool
-    ) -> AsyncIterator[Entry]:
-        """Yield the entries from `first` to `last`, reversed if `backward`, once they are durable. Reads at
-        most `most` at a time."""
-        most = min(most, _BACKWARD_ENTRIES if backward else _SCAN_ENTRIES)
+    ) -> AsyncIterator[Iterable[Entry]]:
+        """Yield the entries from `first` to `last` in batches, reversed if `backward`, once they are
+        durable. The first batch has at most `most` entries. Later ones grow, since entries may be empty."""
         while first <= last:
-            entries: Iterable[Entry]
+            most = min(most, _BACKWARD_ENTRIES if backward else _SCAN_ENTRIES)
             if backward:
                 await self._wait_until_durable(partition, last)
                 oldest = max(first, last - most + 1)
-                entries = self._fetched(partition, range(last, oldest - 1, -1))
+                yield self._fetched(partition, range(last, oldest - 1, -1))
                 last = oldest - 1
+                if first <= last and self._storage.has_deletions:  # pass a long gap in one step
+                    last = self._storage.entries_at(partition, [oldest])[0].first_index - 1
             else:
                 entries = self._storage.entries(partition, first, min(last, first + most - 1), _SCAN_BYTES)
                 first = entries[-1].index + 1
                 await self._wait_until_durable(partition, entries[-1].index)
-            for entry in entries:
-                yield entry
+                yield entries
+            most *= 2
             await asyncio.sleep(0)  # a long scan must not block the loop
 
     def _index_of(self, partition: int, position: int) -> int:
@@ -344,8 +464,11 @@ class LogRepository(EventStreamRepository):
     async def _stream_info(self, stream: EntityId) -> StreamInfo:
         partition = self._holder_of(stream, partition_of(stream, self.partition_count))
         head = self._existing_head(partition, stream)
-        await self._wait_until_durable(partition, head.index)
-        return _info(partition, stream, head)
+        view = self._view(partition)
+        state = state_in(view, stream)
+        await self._wait_until_durable(partition, max(head.index, _record_index(view)))
+        state.check_readable(stream, head.version)
+        return _info(partition, stream, head).beginning_at(state.first_version)
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
         if wanted.partition is not None:
@@ -355,12 +478,19 @@ class LogRepository(EventStreamRepository):
 
     async def _streams_of(self, partition: int, wanted: StreamsRead) -> list[StreamInfo]:
         self._end(partition)
-        found = self._storage.streams(
-            partition, prefix=wanted.prefix, after=wanted.after, limit=wanted.most
-        )
-        if found:
-            await self._wait_until_durable(partition, max(head.index for _, head in found))
-        return [_info(partition, stream, head) for stream, head in found]
+        _, prefix, after, most = wanted
+        found: list[StreamInfo] = []
+        while heads := self._storage.streams(partition, prefix=prefix, after=after, limit=most):
+            view = self._view(partition)
+            infos = [_info(partition, stream, head) for stream, head in heads]
+            found += infos if view is None else listed(infos, view.state_of, prefix)
+            index = max(head.index for _, head in heads)
+            await self._wait_until_durable(partition, max(index, _record_index(view)))
+            if len(heads) < most or len(found) >= wanted.most:
+                break
+            after, most = heads[-1][0], min(2 * most, _PAGE)  # deleted streams took up the page
+            await asyncio.sleep(0)
+        return found[: wanted.most]
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
         """Compute the statistics by scanning the heads of the partition's streams."""
@@ -368,7 +498,7 @@ class LogRepository(EventStreamRepository):
         updates: list[int] = []
         wanted = StreamsRead(partition, "", "", _PAGE)
         while page := await self._streams(wanted):
-            versions += [info.current_version for info in page]
+            versions += [info.current_version - info.first_version + 1 for info in page]
             updates += (min(info.updated_us for info in page), max(info.updated_us for info in page))
             wanted = wanted._replace(after=page[-1].stream)
             await asyncio.sleep(0)
@@ -395,6 +525,10 @@ class LogRepository(EventStreamRepository):
         if self._sync.failure is not None:
             raise StorageFault(f"a sync failed ({self._sync.failure}); close this repository and reopen it")
         return self._opened
+
+    def _view(self, partition: int) -> DeletionView | None:
+        """The partition's deletions, durable or not. It is valid until the caller awaits."""
+        return self._views.at(partition, NUMBER_MAX)
 
     def _holder_of(self, stream: str, partition: int) -> int:
         """The partition that holds a stream. Log format 1 hashed `$cluster` and `$audit` like any name."""
@@ -448,27 +582,9 @@ def _close_again(opening: Future[Storage]) -> None:
         opening.result().close()
 
 
-class _SliceRange(NamedTuple):
-    """Which events of a slice a reader wants: up to `most` from version (or tag number) `start` on."""
-
-    start: int
-    most: int
-    backward: bool
-
-
-def _events_of(entry: Entry, part_number: int, wanted: _SliceRange, first: int) -> list[Event]:
-    """The wanted events of one part of an entry, in reading order. `first` is the version or tag number of
-    the part's first event. Only chunks that hold a wanted event are unpacked."""
-    placed = entry.placed()[part_number]
-    start, most, backward = wanted
-    ahead = start - first
-    if backward:
-        high = min(ahead, placed.part.count - 1)
-        found = entry.some_events(placed, max(0, high - most + 1), high)
-        found.reverse()
-        return found
-    low = max(0, ahead)
-    return entry.some_events(placed, low, min(placed.part.count, low + most) - 1)
+def _record_index(view: DeletionView | None) -> int:
+    """The index of the newest deletion record in the view, or 0."""
+    return 0 if view is None else view.bound
 
 
 def _first_wanted(start: int | None, newest: int, *, backward: bool) -> int:

@@ -73,6 +73,8 @@ class PartitionRead(NamedTuple):
     """Only events of this time or later."""
     until_us: int | None
     """Only events of this time or earlier."""
+    records: bool = False
+    """Whether deletion records count as events, as they do for subscriptions."""
 
     @classmethod
     def of(

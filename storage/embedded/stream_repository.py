@@ -4,8 +4,8 @@ A repository gives the cluster's guarantees with a single replica. An append is 
 the expected version, and returns when it is durable. A retry with the same event ids is always idempotent.
 A read never returns events that a power loss could undo.
 
-A stream exists once it has an event; storage never holds an empty stream. Every method of every backend
-raises `NotFound` for a missing stream.
+A stream exists from its first event on, even if truncation leaves it empty. Every method of every backend
+raises `NotFound` for a missing or deleted stream, and `StreamDeleted` for one that was deleted forever.
 
 A repository belongs to one event loop. Other threads must call it through
 `asyncio.run_coroutine_threadsafe`. `storage.repository` opens one by URL. `log_repository` implements it
@@ -34,9 +34,11 @@ from allsource.storage.embedded.queries import (
     checked_partition,
     checked_types,
 )
+from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, Scavenger, ScavengeResult
 from allsource.storage.model import deletions
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
 from allsource.storage.model.append import (
+    AppendPart,
     AppendRequest,
     append_request,
     check_append,
@@ -48,24 +50,42 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
+    EventsDeleted,
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
+    StreamDeleted,
     Unavailable,
 )
 from allsource.storage.model.events import Event, Events, NewEvent, as_events, new_event_id
-from allsource.storage.model.expected import Expectation
+from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import EntityId, check_name, partition_of_tag
+from allsource.storage.model.partition import (
+    POLICY_STREAM,
+    EntityId,
+    check_name,
+    partition_of,
+    partition_of_tag,
+)
+from allsource.storage.model.retention import (
+    Policies,
+    PolicyArguments,
+    RetentionPolicy,
+    policies_of,
+    policy_chunks,
+    stored_policies,
+)
 from allsource.storage.model.streams import EventStream
-from allsource.storage.model.subscriptions import selection_of
+from allsource.storage.model.subscriptions import Track, selection_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
-from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed
-from allsource.storage.subscriptions.subscription import Start, Subscription
+from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Tracks
+from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
 _PAGE_EVENTS = 100
 """The page size of iterators. `read_all` holds one page for each partition."""
+_OWN_LIMITS = Limits()
+"""Limits that an application has lowered for its events do not apply to deletions and policies."""
 
 
 class EventStreamRepository(ABC):
@@ -81,11 +101,17 @@ class EventStreamRepository(ABC):
         *,
         limits: Limits | None = None,
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
+        deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
-        """`clock_us` supplies event timestamps, in microseconds since 1970."""
+        """`clock_us` supplies event timestamps, in microseconds since 1970. A retried append is recognized
+        for at least `deduplication_window_s` after its events were deleted."""
         self._limits = limits or Limits()
         self._news = AppendNotifier()
         self._clock_us = clock_us
+        self._scavenger = Scavenger(
+            self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
+        )
+        """A backend that scavenges opens and closes it together with the store."""
 
     @abstractmethod
     async def __aenter__(self) -> Self:
@@ -114,18 +140,23 @@ class EventStreamRepository(ABC):
     async def load_stream(self, entity_id: str, *, as_of: datetime | None = None) -> EventStream:
         """Load the whole stream, or its state at the time `as_of`. Raises `NotFound`.
 
-        A past state is for reading: saving it fails if the stream has later events.
+        A past state is for reading: saving it fails if the stream has later events. A truncated stream has
+        only the events from its `first_version` on.
         """
-        events = await self.read_stream(entity_id, limit=None, as_of=as_of)
-        if not events:
-            raise NotFound(f"stream {entity_id!r} did not exist at that time", stream=entity_id)
-        version = len(events)
+        while not (events := await self.read_stream(entity_id, limit=None, as_of=as_of)):
+            if as_of is not None:
+                raise NotFound(f"stream {entity_id!r} has no events from that time", stream=entity_id)
+            info = await self.get_stream_info(entity_id)
+            if info.first_version > info.current_version:  # otherwise, it has just received an event
+                break
+        version = events[-1].version if events else info.current_version
         return EventStream.reconstruct(
             entity_id,
             events,
             current_version=version,
             watermark=version,
             partition_count=self.partition_count,
+            first_version=events[0].version if events else version + 1,
         )
 
     async def save_stream(self, stream: EventStream) -> AppendResult | None:
@@ -144,15 +175,17 @@ class EventStreamRepository(ABC):
             if not await self._has_first_of(stream):
                 raise
             return await self.save_stream(stream)  # save the remaining events
-        first = appended.streams[0].first_version
+        _, first, last = appended.streams[0]
         try:
             stored = await self.read_stream(stream.entity_id, from_version=first, limit=len(pending))
+        except (NotFound, StreamDeleted):
+            stored = []
         except Unavailable as error:  # `Unavailable` would tell the caller that nothing was written
             raise OutcomeUnknown(
                 f"the events of {stream.entity_id!r} are stored but could not be read back; save the"
                 " same stream object again"
             ) from error
-        stream.committed(stored)
+        stream.saved(first, last, [event for event in stored if event.version <= last])
         return appended
 
     async def _has_first_of(self, stream: EventStream) -> bool:
@@ -167,7 +200,8 @@ class EventStreamRepository(ABC):
             return False
         pairs = zip(found, pending, strict=False)
         own = [event for event, _ in takewhile(lambda pair: pair[0].id == pair[1].id, pairs)]
-        stream.committed(own)
+        if own:
+            stream.saved(own[0].version, own[-1].version, own)
         return bool(own)
 
     # -- appending
@@ -274,9 +308,46 @@ class EventStreamRepository(ABC):
         return await self._remove(deletions.erasure(stream, versions, expected_version))
 
     async def _remove(self, command: deletions.Deletion) -> AppendResult:
-        request = deletion_request(command, new_event_id(), self.partition_count)
+        return await self._append_own(deletion_request(command, new_event_id(), self.partition_count))
+
+    async def _append_own(self, request: AppendRequest) -> AppendResult:
+        """Append to a system stream whose events give the scavenger work."""
         partition = partition_of_append(request, self.partition_count)
-        return await self._append_and_notify(partition, request, check_append(request, self._limits))
+        checked = check_append(request, _OWN_LIMITS, own=True)
+        appended = await self._append_and_notify(partition, request, checked)
+        self._scavenger.start()
+        return appended
+
+    async def retention(self) -> list[RetentionPolicy]:
+        """The retention policies."""
+        return list(await self._policies())
+
+    async def _policies(self) -> Policies:
+        partition = partition_of(POLICY_STREAM, self.partition_count)
+        try:
+            found = await self._read_stream(StreamRead(POLICY_STREAM, partition, None, 1, True, None))
+        except NotFound:
+            return ()
+        return stored_policies(found[0].type, found[0].data) if found else ()
+
+    async def set_retention(self, policies: PolicyArguments) -> None:
+        """Replace all retention policies, durably. They take effect in the background, or at the next
+        `scavenge`. Raises `InvalidRequest`."""
+        wanted = policies_of(policies)
+        if wanted != await self._policies():  # a program may set them at every start
+            part = AppendPart(POLICY_STREAM, ANY, policy_chunks(wanted, new_event_id()))
+            await self._append_own(AppendRequest((part,)))
+
+    async def scavenge(self) -> ScavengeResult:
+        """Apply the retention policies, and remove all deleted and erased data from the store's files.
+
+        Appends and reads continue meanwhile. Checkpoints and backups keep their copies.
+        """
+        return await self._scavenger.run()
+
+    async def _scavenge(self, run: Run) -> ScavengeResult:
+        """Truncate what the policies say, and remove what deletions have left behind."""
+        raise NotImplementedError
 
     # -- reading
 
@@ -311,15 +382,26 @@ class EventStreamRepository(ABC):
         backward: bool = False,
         as_of: datetime | None = None,
     ) -> AsyncGenerator[Event, None]:
-        """Iterate over a stream's events, fetching them lazily. The arguments are as in `read_stream`."""
+        """Iterate over a stream's events, fetching them lazily. The arguments are as in `read_stream`.
+
+        Raises `EventsDeleted` if a truncation overtakes a forward iteration.
+        """
+        has_begun = may_have_more = False
         while page := await self._read_stream(
             StreamRead.of(stream, self.partition_count, from_version, _PAGE_EVENTS, backward, as_of)
         ):
+            if has_begun and from_version and page[0].version > from_version:
+                raise _overtaken(stream, from_version, page[0].version)
             for event in page:
                 yield event
-            from_version = page[-1].version + (-1 if backward else 1)
+            has_begun, from_version = True, page[-1].version + (-1 if backward else 1)
             if not from_version:
                 return
+            may_have_more = not backward and len(page) == _PAGE_EVENTS
+        if may_have_more and from_version:
+            first = (await self._stream_info(EntityId(stream))).first_version
+            if first > from_version:
+                raise _overtaken(stream, from_version, first)
 
     @abstractmethod
     async def _read_stream(self, wanted: StreamRead) -> list[Event]: ...
@@ -399,6 +481,8 @@ class EventStreamRepository(ABC):
         not_types: Iterable[str] = (),
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> Subscription:
         """Subscribe to stored events, and then to new ones as they are appended::
 
@@ -408,10 +492,37 @@ class EventStreamRepository(ABC):
         A subscription covers one `stream`, one `tag`, one `partition`, the streams with a `prefix`, or
         everything. `types` and `not_types` filter the events. It starts after the cursor `after`
         (`Subscription.cursor`, `Batch.cursor`), or else at `start`: `"beginning"`, `"end"` or a `datetime`.
+
+        `Batch.deleted` counts the deleted events that it passes; `on_deleted="raise"` makes them an error.
+        With `notices`, it also delivers deletion records (`Notice.of`).
         """
-        selection = selection_of(stream, tag, partition, prefix, types, not_types, types_max=None)
-        feed = RepositoryFeed(self, self._news, self._look_every_s, self._lineage)
-        return Subscription(feed, selection, after=after, start=start)
+        selection = selection_of(
+            stream, tag, partition, prefix, types, not_types, types_max=None, notices=notices
+        )
+        tracks = Tracks(lambda: self.partition_count, self._read_track, self._newest, self._lineage)
+        feed = RepositoryFeed(tracks, self._news, self._look_every_s)
+        return Subscription(feed, selection, after=after, start=start, on_deleted=on_deleted)
+
+    async def _read_track(
+        self, track: Track, first: int | None, most: int, backward: bool = False
+    ) -> list[Event]:
+        """A track's events from the number `first` on, with its deletion records."""
+        kind, partition, name = track
+        if kind == "tag":
+            return await self._read_tag(TagRead(name, partition, first, most, backward, None))
+        if kind == "partition":
+            wanted = PartitionRead(partition, first, most, backward, None, None, None, records=True)
+            return await self._read_partition(wanted)
+        try:
+            return await self._read_stream(StreamRead(name, partition, first, most, backward, None))
+        except NotFound:
+            return []
+
+    async def _newest(self, track: Track) -> int:
+        """The track's newest durable number, even if that event is deleted; 0 if it never had one. Raises
+        `StreamDeleted` for a stream with a tombstone."""
+        found = await self._read_track(track, None, 1, True)
+        return track.number_of(found[0]) if found else 0
 
     def _lineage(self, partition: int) -> Lineage:
         """Where a partition was continued from a checkpoint, by position."""
@@ -512,10 +623,15 @@ class EventStreamRepository(ABC):
         return (await self.get_stream_info(entity_id)).current_version
 
     async def verify_gapless(self, entity_id: str) -> bool:
-        """Whether the stream's events are exactly the versions 1 to its newest; raises `NotFound`."""
-        version = (await self.get_stream_info(entity_id)).current_version
-        events = await self.read_stream(entity_id, limit=version)
-        return [event.version for event in events] == list(range(1, version + 1))
+        """Whether the stream has exactly the versions from its first to its newest; raises `NotFound`."""
+        while True:
+            info = await self.get_stream_info(entity_id)
+            wanted = list(range(info.first_version, info.current_version + 1))
+            events = await self.read_stream(entity_id, limit=len(wanted)) if wanted else []
+            if [event.version for event in events] == wanted:
+                return True
+            if (await self.get_stream_info(entity_id)).first_version == info.first_version:
+                return False  # no concurrent truncation explains the difference
 
     async def get_streams_by_partition(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int | None = 1000
@@ -544,6 +660,15 @@ class EventStreamRepository(ABC):
 
     @abstractmethod
     async def _partition_stats(self, partition: int) -> PartitionStats: ...
+
+
+def _overtaken(stream: str, wanted: int, first: int) -> EventsDeleted:
+    return EventsDeleted(
+        f"versions {wanted} to {first - 1} of stream {stream!r} were deleted during this iteration;"
+        " read the stream again",
+        stream=stream,
+        count=first - wanted,
+    )
 
 
 def _parts(arguments: Sequence[Any], expected_version: Expectation | None) -> Sequence[Any]:

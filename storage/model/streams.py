@@ -3,6 +3,9 @@
 Versions count from 1 without gaps. `current_version` is the newest version in this object, and `watermark`
 the newest that is durably stored. The events between them are `pending`. A repository's `save_stream`
 appends them with the watermark as the expected version, so a stale object is rejected, never merged.
+
+A stream that was truncated, or deleted and reopened, holds the events from `first_version` on. An object
+that reopens a deleted stream counts from 1 until it is saved, and then takes the stored versions.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import ExpectedVersion, is_met, parse_expected, show_expected
@@ -32,6 +36,8 @@ class EventStream:
         self._entity_id = EntityId(entity_id)
         self._partition_key = PartitionKey.from_entity_id(self._entity_id, partition_count)
         self._events: list[VersionedEvent] = []
+        self._deleted = 0
+        """The number of versions before the first of `_events`."""
         self._watermark = 0
         self._expected: ExpectedVersion | None = None
 
@@ -45,20 +51,22 @@ class EventStream:
         watermark: int,
         expected_version: str | int | None = None,
         partition_count: int = PARTITION_COUNT,
+        first_version: int = 1,
     ) -> EventStream:
         """Rebuild a stream from stored events, and validate them.
 
         Raises `InvalidRequest` if the watermark exceeds the version, the number of events differs from the
-        version, the versions are not 1, 2, 3..., or an event belongs to another stream.
+        version, the versions do not count up from `first_version`, or an event belongs to another stream.
         """
         stream = cls(entity_id, partition_count=partition_count)
-        if not 0 <= watermark <= current_version:
+        stream._deleted = deleted = whole_number("first_version", first_version) - 1
+        if not deleted <= watermark <= current_version:
             raise InvalidRequest(
-                f"watermark {watermark} is not between 0 and the version {current_version}"
+                f"watermark {watermark} is not between {deleted} and the version {current_version}"
             )
-        if len(events) != current_version:
+        if len(events) != current_version - deleted:
             raise InvalidRequest(f"{len(events)} events for a stream at version {current_version}")
-        for version, event in enumerate(events, 1):
+        for version, event in enumerate(events, first_version):
             if event.version != version or event.stream != entity_id:
                 raise InvalidRequest(
                     f"event {version} of stream {entity_id!r} claims to be {event.stream!r}/{event.version}"
@@ -81,9 +89,14 @@ class EventStream:
         return self._partition_key
 
     @property
+    def first_version(self) -> int:
+        """The version at which the stream begins. The events below it are deleted."""
+        return self._deleted + 1
+
+    @property
     def current_version(self) -> int:
-        """The version of the newest event, pending ones included; 0 without events."""
-        return len(self._events)
+        """The version of the newest event, pending ones included; 0 if it never had one."""
+        return self._deleted + len(self._events)
 
     @property
     def watermark(self) -> int:
@@ -93,17 +106,17 @@ class EventStream:
     @property
     def pending(self) -> list[NewEvent]:
         """The events after the watermark, in order."""
-        return [item.event for item in self._events[self._watermark :]]
+        return [item.event for item in self._events[self._watermark - self._deleted :]]
 
     def events_from(self, version: int) -> list[VersionedEvent]:
-        """The events from this version on; none for 0 or for a version past the end."""
-        return self._events[version - 1 :] if version >= 1 else []
+        """The remaining events from this version on; none for 0 or for a version past the end."""
+        return self._events[max(0, version - self.first_version) :] if version >= 1 else []
 
     def is_gapless(self) -> bool:
-        """Whether the versions are 1, 2, 3... and everything up to the watermark is stored."""
+        """Whether the versions are consecutive, and everything up to the watermark is stored."""
         return all(
             item.version == version and (item.stored is not None) == (version <= self._watermark)
-            for version, item in enumerate(self._events, 1)
+            for version, item in enumerate(self._events, self.first_version)
         )
 
     # -- changes
@@ -145,14 +158,29 @@ class EventStream:
                     f"stream {self._entity_id!r}: version {event.version} was stored, but the watermark"
                     f" is {self._watermark} and the newest version {self.current_version}"
                 )
-            own = self._events[version - 1].event
+            own = self._events[version - self.first_version].event
             if own.id != event.id:
                 raise InvalidRequest(
                     f"stream {self._entity_id!r}: another event was stored at version {version}"
                 )
             confirmed.append(VersionedEvent(version, own, event))
-        self._events[self._watermark : self._watermark + len(confirmed)] = confirmed
+        at = self._watermark - self._deleted
+        self._events[at : at + len(confirmed)] = confirmed
         self._watermark += len(confirmed)
+
+    def saved(self, first: int, last: int, stored: Sequence[Event]) -> None:
+        """Like `committed`, for the oldest pending events, which received the versions `first` to `last`.
+
+        They may have reopened a deleted stream. `stored` lacks those that were deleted since.
+        """
+        if not self._watermark and first > 1:
+            self._events = [item._replace(version=at) for at, item in enumerate(self._events, first)]
+            self._deleted = self._watermark = first - 1
+        deleted = last - len(stored)
+        if deleted >= first:
+            del self._events[: deleted - self._deleted]
+            self._deleted = self._watermark = deleted
+        self.committed(stored)
 
     def __len__(self) -> int:
         return len(self._events)

@@ -1,16 +1,20 @@
 """The subscription feed of a repository: reads, woken by the appends of this process.
 
 Appends by other processes (PostgreSQL) send no notification, so the feed also polls every `look_every_s`.
+
+A repository's reads skip deleted events. The feed learns a track's newest number before it reads, so every
+number up to that one that the read omits belongs to a deleted event.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Protocol
+from typing import NamedTuple
 
-from allsource.storage.model.errors import HistoryChanged, NotFound
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Fork, Lineage, current_history
 from allsource.storage.model.subscriptions import Selection, Span, Track
@@ -37,33 +41,16 @@ class AppendNotifier:
                 await self._next.wait()
 
 
-class Repository(Protocol):
-    """The read methods that the feed needs from a repository."""
+class Tracks(NamedTuple):
+    """What the feed needs from a repository."""
 
-    @property
-    def partition_count(self) -> int: ...
-
-    async def read_stream(
-        self,
-        entity_id: str,
-        *,
-        from_version: int | None = None,
-        limit: int | None = 1000,
-        backward: bool = False,
-    ) -> list[Event]: ...
-
-    async def read_tag(
-        self, tag: str, *, from_number: int | None = None, limit: int | None = 1000, backward: bool = False
-    ) -> list[Event]: ...
-
-    async def read_partition(
-        self,
-        partition: int,
-        *,
-        from_position: int | None = None,
-        limit: int | None = 1000,
-        backward: bool = False,
-    ) -> list[Event]: ...
+    partition_count: Callable[[], int]
+    read: Callable[[Track, int, int], Awaitable[list[Event]]]
+    """Reads from a number on, up to a limit. Deletion records count as events."""
+    newest: Callable[[Track], Awaitable[int]]
+    """The newest number, even if that event is deleted."""
+    lineage: Callable[[int], Lineage]
+    """The lineage of a partition, by position."""
 
 
 class RepositoryFeed:
@@ -72,75 +59,57 @@ class RepositoryFeed:
     is_closed = False
     """Always false: a closed repository raises `StorageFault` itself."""
 
-    def __init__(
-        self,
-        repository: Repository,
-        news: AppendNotifier,
-        look_every_s: float,
-        lineage_of: Callable[[int], Lineage],
-    ) -> None:
-        """`lineage_of`: the lineage of a partition, by position."""
-        self._lineage_of = lineage_of
-        self._repository = repository
+    def __init__(self, tracks: Tracks, news: AppendNotifier, look_every_s: float) -> None:
+        self._tracks = tracks
         self._news = news
         self._look_every_s = look_every_s
 
     @property
     def partition_count(self) -> int:
-        return self._repository.partition_count
+        return self._tracks.partition_count()
 
     async def follow(
         self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
-        if history != current_history(self._lineage_of(track.partition)):
+        if history != current_history(self._tracks.lineage(track.partition)):
             raise HistoryChanged(f"{track} continues in another history")
         loop = asyncio.get_running_loop()
         end = loop.time() + (WAIT_S if waits else 0.0)
-        while not (found := await self._read(track, first, limit)) and loop.time() < end:
+        while (newest := await self.newest(track)) < first and loop.time() < end:
             await self._news.wait(self._look_every_s)
-        if not found:  # the subscriber must learn if the track ends before `first`
-            return Span(first, first, await self.newest(track), [])
-        following = track.number_of(found[-1]) + 1
-        newest = following - 1 if len(found) < limit else following  # a full page: there may be more
+        if newest < first:  # the subscriber must learn if the track ends before `first`
+            return Span(first, first, newest, [])
+        found = await self._tracks.read(track, first, limit)
+        last = track.number_of(found[-1]) if found else 0
+        newest = max(newest, last)
+        following = (newest if len(found) < limit else last) + 1
+        deleted = following - first - len(found)
         if not selection.matches_all:
             found = [event for event in found if selection.matches(event)]
-        return Span(first, following, newest, found)
+        return Span(first, following, newest, found, deleted)
 
     async def newest(self, track: Track) -> int:
-        found = await self._read(track, None, 1, backward=True)
-        return track.number_of(found[0]) if found else 0
+        return await self._tracks.newest(track)
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        forks = self._lineage_of(track.partition)
+        forks = self._tracks.lineage(track.partition)
         return tuple([Fork(await self._number_at(track, after), history) for after, history in forks])
 
     async def _number_at(self, track: Track, position: int) -> int:
-        """The number of the track's last event at or before a position of its partition."""
+        """The number of the track's last event at or before a position of its partition. A deleted event
+        counts as later, unless an event after it shows that it was not."""
+        if track.kind == "partition":
+            return position
         low, high = 0, await self.newest(track)
         while low < high:
             middle = (low + high + 1) // 2
-            if (await self._read(track, middle, 1))[0].position <= position:
+            found = await self._tracks.read(track, middle, 1)
+            if found and found[0].position <= position:
                 low = middle
             else:
                 high = middle - 1
         return low
 
     async def time_at(self, track: Track, number: int) -> int:
-        return (await self._read(track, number, 1))[0].timestamp_us
-
-    async def _read(
-        self, track: Track, first: int | None, limit: int, *, backward: bool = False
-    ) -> list[Event]:
-        events = self._repository
-        if track.kind == "stream":
-            try:
-                return await events.read_stream(
-                    track.name, from_version=first, limit=limit, backward=backward
-                )
-            except NotFound:
-                return []
-        if track.kind == "tag":
-            return await events.read_tag(track.name, from_number=first, limit=limit, backward=backward)
-        return await events.read_partition(
-            track.partition, from_position=first, limit=limit, backward=backward
-        )
+        found = await self._tracks.read(track, number, 1)
+        return found[0].timestamp_us if found else NUMBER_MAX
