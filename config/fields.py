@@ -16,6 +16,7 @@ from allsource.config.schema import (
     HttpSettings,
     Limits,
     LogSettings,
+    ScavengeSettings,
     Settings,
     StorageSettings,
     TlsSettings,
@@ -25,6 +26,7 @@ from allsource.config.values import Duration, Kind
 SECTIONS: dict[str, type] = {
     "limits": Limits,
     "storage": StorageSettings,
+    "scavenge": ScavengeSettings,
     "http": HttpSettings,
     "tls": TlsSettings,
     "auth": AuthSettings,

@@ -38,6 +38,7 @@ from allsource.config.values import (
     ListenHost,
     Name,
     Networks,
+    Period,
     Secret,
     Size,
     Uuid,
@@ -46,6 +47,8 @@ from allsource.config.values import (
 
 NODES_MAX = 15
 """Heartbeats and connections grow with the square of the node count. The tests cover up to 15 nodes."""
+
+_DAY_MS = 86_400_000
 
 _CLUSTER_IDS = UUID("5f0c9d1e-7a44-4c3b-9a1f-2f8f5d1c6a07")
 """Namespace (RFC 9562 §5.5) of the cluster ids that are derived from a name. Never changes."""
@@ -285,6 +288,22 @@ class StorageSettings:
 
 
 @dataclass(frozen=True)
+class ScavengeSettings:
+    """How each node removes deleted data from its files."""
+
+    deduplication_window_ms: Annotated[int, Period(0, 365 * _DAY_MS)] = _DAY_MS
+    """How long the ids of deleted events stay, so that a late retry cannot bring the events back. Until
+    then, each deleted append keeps its index rows. Lower it if retention removes many small events."""
+
+    loop_percent: Annotated[int, Count(1, 100)] = 10
+    """The share of a busy node's time that rewriting may take. Raise it if pending deletions accumulate."""
+
+    purge_interval_ms: Annotated[int, Period(1000, 3650 * _DAY_MS)] = 7 * _DAY_MS
+    """The shortest time between two automatic complete purges, after which no file holds deleted data. One
+    may rewrite most of the store. Disk space is freed without them, and `allsource scavenge` runs one."""
+
+
+@dataclass(frozen=True)
 class LogSettings:
     """The log that a node writes to standard error."""
 
@@ -368,6 +387,7 @@ class Settings:
 
     limits: Limits = Limits()
     storage: StorageSettings = StorageSettings()
+    scavenge: ScavengeSettings = ScavengeSettings()
     http: HttpSettings = HttpSettings()
     tls: TlsSettings = TlsSettings()
     auth: AuthSettings = AuthSettings()

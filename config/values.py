@@ -45,6 +45,12 @@ _DURATIONS = {
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1000),
     **dict.fromkeys(("m", "min", "minute", "minutes"), 60_000),
 }
+_HOUR, _DAY = 3_600_000, 86_400_000
+_PERIODS = {
+    **_DURATIONS,
+    **dict.fromkeys(("h", "hour", "hours"), _HOUR),
+    **dict.fromkeys(("d", "day", "days"), _DAY),
+}
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "on", "1"), True),
     **dict.fromkeys(("false", "no", "off", "0"), False),
@@ -116,6 +122,23 @@ class Duration:
 
     def show(self, value: int) -> str:
         return written_duration(value)
+
+
+@dataclass(frozen=True)
+class Period(Duration):
+    """A `Duration` that may also be given in hours or days: `12h`, `7d`."""
+
+    @property
+    def allowed(self) -> str:
+        return f"a duration such as 30s, 12h or 7d, from {self.show(self.least)} to {self.show(self.most)}"
+
+    def parse(self, text: str) -> int:
+        return _within(self, _amount(text, _PERIODS))
+
+    def show(self, value: int) -> str:
+        if not value or value % _HOUR:
+            return written_duration(value)
+        return f"{value // _HOUR}h" if value % _DAY or value == _DAY else f"{value // _DAY}d"
 
 
 @dataclass(frozen=True)

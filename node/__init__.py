@@ -9,6 +9,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     status             the node's view of the cluster, its readiness, and the data for its metrics
     loopback_watch     warns about host names that resolve to a loopback address
     checkpoints        backups of the node's store
+    scavenging         starts a scavenge, and reports what still holds deleted data
     cut                the node's part in a consistent cut of all partitions, for checkpoints
     bootstrap/         founding and joining a cluster, and detecting stale data directories
     reconcile/         applies the cluster map, and proposes changes to it

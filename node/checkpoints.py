@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -52,12 +53,15 @@ class Checkpoints:
         self._data_dir = data_dir
         self._save_commits = save_commits
         self._most = most
+        self._member = member
         self._making = asyncio.Lock()
         self._cuts = CutParticipant(member, storage.partition_count)
 
     async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
         """This node's share of a consistent cut (`CutParticipant.commit_indexes`), as JSON."""
         self._check_supported()
+        if (member := self._member()) is not None:
+            member.scavenger.cuts.expect_cut()
         return {"node": self._node_id, "commit_indexes": await self._cuts.commit_indexes(hold=hold)}
 
     async def make(self, name: str, cut: Sequence[int] | None = None) -> dict[str, Any]:
@@ -74,7 +78,11 @@ class Checkpoints:
             if cut is not None:
                 await self._cuts.catch_up(cut)
             self._save_commits()
-            await asyncio.to_thread(self._take, place, cut)
+            member = self._member()
+            with (
+                nullcontext() if member is None or cut is None else member.scavenger.cuts.checkpointing(cut)
+            ):
+                await asyncio.to_thread(self._take, place, cut)
             return self._metadata(await asyncio.to_thread(read_checkpoint, place))
 
     async def remove(self, name: str) -> dict[str, Any]:

@@ -365,9 +365,10 @@ class NodeStatus:
         return stuck or self._storage.pressure() is not None
 
     def storage_properties(self) -> Mapping[str, int]:
-        """The storage backend's own metrics, and those of the scrub."""
+        """The storage backend's own metrics, and those of the scrub and the scavenger."""
         member = self._member()
-        return {**self._storage.properties(), **(member.scrub.figures() if member is not None else {})}
+        own = {} if member is None else member.scrub.figures() | member.scavenger.figures()
+        return {**self._storage.properties(), **own}
 
 
 def _modes(settings: Settings) -> dict[str, str]:

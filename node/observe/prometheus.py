@@ -211,6 +211,11 @@ _HISTOGRAMS = {
 
 _STORAGE = {
     "disk_free_bytes": "Free bytes available to this process on the data directory's disk.",
+    "scavenge_failures": "Scavenging rounds and purges that failed and will be repeated.",
+    "scavenge_last_purge_timestamp_seconds": "Unix time of the last complete purge; 0 if there was none.",
+    "scavenge_pending_deletions": "Deletions whose data is still in this node's logs.",
+    "scavenge_removed_bytes": "Bytes that scavenging removed from the logs.",
+    "scavenge_rewritten_entries": "Log entries that scavenging rewrote.",
     "scrub_bytes": "Bytes of logs and indexes that were read and verified in the background.",
     "scrub_last_pass_timestamp_seconds": "Unix time when the last complete scrub ended; 0 if none has.",
     "entries": "Log entries held in memory, all partitions.",
@@ -244,6 +249,9 @@ _STORAGE_COUNTERS = frozenset(
         "postgres_reads",
         "postgres_view_failures",
         "rocksdb_background_errors",
+        "scavenge_failures",
+        "scavenge_removed_bytes",
+        "scavenge_rewritten_entries",
         "scrub_bytes",
     )
 )

@@ -7,6 +7,8 @@
     clock_watch  reports wrong wall clocks
     quarantine   the durable record of corrupt replicas
     scrub        the background scan for corruption
+    scavenger    removes deleted data from the logs and files, in the background and on request
+    cut_guard    keeps scavenging behind the cut of a checkpoint
     exit         exit statuses, and immediate exit after a fatal error
 
 This package opens no socket or file, so one test can run a whole cluster on its own storage and links.

@@ -35,6 +35,7 @@ from allsource.node.replica.driver import Driver
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import DiskWatch, PeerWatch, Rounds
 from allsource.node.replica.quarantine import DamagedPartitions
+from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.entries import RecentEntries
@@ -209,6 +210,20 @@ def build_member(context: ReplicaContext) -> ServingNode:
                 settings.storage.scrub_bytes_per_s,
                 call_later=context.loop.call_later,
                 now_s=lambda: clocks.wall() / 1e6,
+                log=log,
+            ),
+            scavenger=Scavenger(
+                storage,
+                driver.replica,
+                copies.kept,
+                settings.scavenge,
+                submit=service.submit,
+                quarantine=driver.quarantine,
+                refusal=context.deletion_refusal,
+                apply_policies=lambda: asyncio.sleep(0),
+                loop=context.loop,
+                steady_us=clocks.steady,
+                wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
                 log=log,
             ),
             leadership_log=LeadershipLog(log.info, context.loop.call_later),

@@ -26,6 +26,7 @@ from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_broken_state, end_for_failed_sync
 from allsource.node.replica.monitors import PeerWatch, Rounds
 from allsource.node.replica.quarantine import ADVICE, DamagedPartitions
+from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
@@ -53,6 +54,7 @@ class ServingNode:
         peers: PeerWatch,
         rounds: Rounds,
         scrub: Scrub,
+        scavenger: Scavenger,
         leadership_log: LeadershipLog,
         cluster_clock: ClusterClock,
         clock_watch: ClockWatch,
@@ -76,6 +78,7 @@ class ServingNode:
         self._peers = peers
         self._rounds = rounds
         self.scrub = scrub
+        self.scavenger = scavenger
         self._leadership_log = leadership_log
         self._cluster_clock = cluster_clock
         self.clock_watch = clock_watch
@@ -101,6 +104,7 @@ class ServingNode:
         self.driver.start()
         self._rounds.start()
         self.scrub.start()
+        self.scavenger.start()
 
     async def leave(self, timeout_s: float) -> None:
         """Reject new requests, finish those in flight, and transfer every leadership, as far as that is
@@ -120,6 +124,7 @@ class ServingNode:
         """Fail the remaining requests, stop the background tasks, and wait for the sync thread."""
         self._rounds.stop()
         self.scrub.stop()
+        self.scavenger.stop()
         self.controller.stop()
         self.service.close()
         self.driver.stop()

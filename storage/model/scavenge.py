@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import (
     INTACT,
     DeletionState,
@@ -108,8 +109,20 @@ class Scavenge:
     is dropped, the caller must abandon the run.
     """
 
-    def __init__(self, store: Store, partition: int, bound: int, forget_until_us: int) -> None:
+    def __init__(
+        self,
+        store: Store,
+        partition: int,
+        bound: int,
+        forget_until_us: int,
+        prune_until_us: int = NUMBER_MAX,
+        prune_entries_max: int = NUMBER_MAX,
+    ) -> None:
+        """Only moves dated `prune_until_us` or earlier displace others, and pruning examines about
+        `prune_entries_max` entries."""
         self.progress = progress_of(store, partition)
+        self.has_more = False
+        """Whether pruning stopped at `prune_entries_max`."""
         self.rewritten_entries = 0
         self.removed_bytes = 0
         self._store = store
@@ -117,6 +130,10 @@ class Scavenge:
         self._bound = bound
         self._stream = deletions_stream(partition, store.partition_count)
         self._forget_until_us = forget_until_us
+        self._prune_until_us = prune_until_us
+        self._prune_entries_max = prune_entries_max
+        self._pruned = min(self.progress.pruned, bound)
+        """The moves up to this index displace earlier ones."""
         self._current = DeletionView(store, partition, bound)
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
@@ -174,10 +191,13 @@ class Scavenge:
                 yield
 
     def _prune(self) -> Iterator[None]:
-        store, partition, done = self._store, self._partition, self.progress.pruned
+        store, partition = self._store, self._partition
         indexes: set[int] = set()
-        while done < self._bound:
-            for entry in store.entries(partition, done + 1, self._bound, STEP_BYTES // 4):
+        examined, is_last = 0, self._pruned == self._bound
+        while not is_last:
+            for entry in store.entries(partition, self._pruned + 1, self._bound, STEP_BYTES // 4):
+                if is_last := entry.timestamp_us > self._prune_until_us:
+                    break
                 names = [mark.name for append in entry.appends for mark in append.marks]
                 if len(set(names)) < len(names):
                     indexes.add(entry.index)
@@ -186,11 +206,15 @@ class Scavenge:
                         previous := store.mark(partition, name, index_max=entry.index - 1)
                     ):
                         indexes.add(previous.index)
-                done = entry.index
+                self._pruned = min(entry.index, self._bound)
+                examined += 1
             yield
-            if done >= self._bound or len(indexes) >= _INDEXES_MAX:
+            is_last = is_last or self._pruned == self._bound
+            self.has_more = not is_last and examined >= self._prune_entries_max
+            is_last = is_last or self.has_more
+            if is_last or len(indexes) >= _INDEXES_MAX:
                 yield from self._rewrite(indexes)
-                self._save(self.progress._replace(pruned=done))
+                self._save(self.progress._replace(pruned=self._pruned))
                 indexes.clear()
 
     # -- rewriting them
@@ -228,7 +252,8 @@ class Scavenge:
                     entry = _joined(entry, self._entry(entry.index + 1)) or entry
             merged.append(entry)
         if merged:
-            self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % self._bound})
+            as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
+            self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % as_of})
 
     def _save(self, progress: Progress) -> None:
         if progress != self.progress:
@@ -276,7 +301,7 @@ class Scavenge:
         return NewAppend(Append(tuple(part for part, _ in cleared), marks), data)
 
     def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
-        bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._bound
+        bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned
         newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None
         return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
 

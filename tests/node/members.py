@@ -250,6 +250,7 @@ class Cluster:
         """Simulate a crash: peers see EOF immediately, then refused connections."""
         member = self.members.pop(node_id)
         member.driver.stop()
+        member.scavenger.stop()
         for other in self.members.values():
             other.lost(node_id)
             other.refused(node_id)

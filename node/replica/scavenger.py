@@ -1,0 +1,373 @@
+"""The background task that removes deleted data from this node's replicas and files.
+
+It works in rounds. A round runs `storage.model.scavenge` over each hosted partition, up to its stored
+commit index (rule 43), in short slices on the event loop. Then storage purges its files in a thread, as far
+as that pays. A *complete* purge, which leaves the data in no file, runs at most once in
+`scavenge.purge_interval`, and for every request of an operator.
+
+A request first asks each partition's leader for its newest deletion record. It is finished when every local
+replica has cleared that record and the files are purged, or when it can name what prevents that.
+
+Nothing runs in a store that has never deleted, until an operator asks: the first rewrite raises the store's
+format, which older releases cannot open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.protocol.requests import ReadStream, StreamPage
+from allsource.cluster.shell.replica import Replica
+from allsource.config.schema import ScavengeSettings
+from allsource.node.replica.cut_guard import CutGuard
+from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.storage.interface import Storage
+from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound
+from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.priority import Priority
+from allsource.storage.model.scavenge import Scavenge, progress_of
+
+ROUND_S = 2.0
+AFTER_FAILURE_S = 30.0
+SLICE_US = 2_000
+"""How long scavenging holds the event loop at a time."""
+IDLE_PERCENT = 50
+"""The share of the loop while nothing has been committed for `_IDLE_US`."""
+MOVES_KEPT_S = 600
+"""How long superseded moves of marks stay. A restore without a cut returns consumer groups to them."""
+STALL_S = 20.0
+"""A request is given up after it has made no progress for this long."""
+_IDLE_US = 1_000_000
+_POLL_S = 0.1
+_PAUSE_S_MAX = 2.0
+_PRUNED_PER_ROUND = 20_000
+"""Entries in each partition, so that the first pruning of a long log does not delay deletions."""
+_PURGE_REST = 4
+"""After a background purge, the next one waits this many times as long as it took."""
+_KEY = "scavenger"
+
+
+class _Stored(NamedTuple):
+    """What survives a restart, besides each partition's progress. It exists once scavenging has started."""
+
+    purged_s: int = 0
+    """When the last complete purge began."""
+    cleared: tuple[tuple[int, int, int], ...] = ()
+    """What that purge covered: the partition, the replica's number and its last cleared record."""
+    clean_since_s: int = 0
+    """When the first purge that covered the same ended. Later checkpoints hold none of the data."""
+
+
+class Scavenger:
+    """Scavenges one node's store."""
+
+    def __init__(
+        self,
+        storage: Storage,
+        replica: Replica,
+        kept: Mapping[int, int],
+        settings: ScavengeSettings,
+        *,
+        submit: SubmitOwn,
+        quarantine: Callable[[int, Corrupt], None],
+        refusal: Callable[[], AllsourceError | None],
+        apply_policies: Callable[[], Awaitable[None]],
+        loop: asyncio.AbstractEventLoop,
+        steady_us: Callable[[], int],
+        wall_us: Callable[[], int],
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`kept` has the number of each replica on disk, in service or not. `refusal` returns why some
+        member cannot read a scavenged log. `apply_policies` runs retention where this node leads."""
+        self._storage = storage
+        self._replica = replica
+        self._kept = kept
+        self._settings = settings
+        self._submit = submit
+        self._quarantine = quarantine
+        self._refusal = refusal
+        self._apply_policies = apply_policies
+        self._loop = loop
+        self._steady_us = steady_us
+        self._wall_us = wall_us
+        self._log = log
+        self._partitions = range(storage.partition_count)  # nothing is deleted from the control partition
+        self.cuts = CutGuard(storage, self._commits, steady_us)
+        stored = storage.get_meta(_KEY)
+        self._stored = None if stored is None else msgspec.msgpack.decode(stored, type=_Stored)
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_stopped = False
+        self._requested = self._finished = 0
+        """The ids of the newest request and of the newest finished one: their times in microseconds."""
+        self._problems: list[str] = []
+        """Why the newest finished request is incomplete."""
+        self._state = "idle"
+        self._pending: dict[int, int] = {}
+        """By partition, the deletion records whose data is still in the log."""
+        self._rewritten_entries = self._removed_bytes = self._failures = 0
+        self._purged_entries = -1
+        """The value of `_rewritten_entries` at the last purge. An earlier process may have left work."""
+        self._purge_at_us = 0
+        self._commit_sum = self._committed_at_us = self._slice_began_us = 0
+
+    def start(self) -> None:
+        """Start, or resume from the stored progress."""
+        self._timer = self._loop.call_later(ROUND_S, self._wake)
+
+    def stop(self) -> None:
+        """Stop rewriting. A running purge ends when the storage is closed."""
+        self._is_stopped = True
+        for running in (self._timer, self._task):
+            if running is not None:
+                running.cancel()
+
+    async def request(self) -> None:
+        """Apply the retention policies, and start a complete scavenge. `report` shows its progress."""
+        if (refusal := self._refusal()) is not None:
+            raise refusal
+        await self._apply_policies()
+        if self._stored is None:
+            self._save(_Stored())
+        self._requested = max(self._requested + 1, self._wall_us())
+        self._wake()
+
+    def report(self) -> dict[str, Any]:
+        """The state of scavenging on this node, as JSON."""
+        stored = self._stored or _Stored()
+        return {
+            "state": self._state,
+            "requested": self._requested,
+            "finished": self._finished,
+            "problems": self._problems,
+            "pending_deletions": sum(self._pending.values()),
+            "rewritten_entries": self._rewritten_entries,
+            "removed_bytes": self._removed_bytes,
+            "purged_at": stored.purged_s,
+        }
+
+    def may_hold_deleted(self, taken_s: float | None) -> bool:
+        """Whether a copy of the store from this time, or from an unknown one, may hold deleted data."""
+        stored, cleared = self._stored or _Stored(), self._cleared()
+        if any(self._pending.values()) or cleared != stored.cleared:
+            return True
+        return bool(cleared) and (taken_s is None or taken_s <= stored.clean_since_s)
+
+    def figures(self) -> dict[str, int]:
+        """The values for `/metrics`."""
+        return {
+            "scavenge_pending_deletions": sum(self._pending.values()),
+            "scavenge_rewritten_entries": self._rewritten_entries,
+            "scavenge_removed_bytes": self._removed_bytes,
+            "scavenge_failures": self._failures,
+            "scavenge_last_purge_timestamp_seconds": (self._stored or _Stored()).purged_s,
+        }
+
+    # -- rounds
+
+    def _wake(self) -> None:
+        if self._task is not None or self._is_stopped:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._storage.has_deletions or self._stored is not None:
+            self._task = self._loop.create_task(self._work(), name="scavenge")
+        else:
+            self.start()
+
+    async def _work(self) -> None:
+        request, problems, pause_s = self._requested, [], ROUND_S
+        try:
+            if request > self._finished:
+                problems = await self._serve()
+            else:
+                pause_s = await self._background()
+        except AllsourceError as error:
+            problems, pause_s = [error.message], AFTER_FAILURE_S
+            self._failures += 1
+            self._log.warning("scavenging failed, and will be repeated", reason=error.message)
+        except Exception as error:  # a rewrite is atomic, so the node can keep serving
+            problems, pause_s = [f"internal error ({error!r}); see the node's log"], AFTER_FAILURE_S
+            self._failures += 1
+            self._log.exception("unexpected error while scavenging")
+        if request > self._finished:
+            self._finished, self._problems = request, problems
+            self._log.info("finished the requested scavenge", problems=problems)
+        self._task, self._state = None, "idle"
+        self._timer = self._loop.call_later(0 if self._requested > request else pause_s, self._wake)
+
+    async def _background(self) -> float:
+        """One round. Returns the pause until the next."""
+        if self._refusal() is not None:
+            return ROUND_S
+        unfinished = await self._round(self._wall_us() - MOVES_KEPT_S * 1_000_000, is_requested=False)
+        stored, began_us = self._stored or _Stored(), self._steady_us()
+        age_ms = abs(self._wall_us() // 1000 - stored.purged_s * 1000)
+        if age_ms >= self._settings.purge_interval_ms and self._cleared() != stored.cleared:
+            await self._purge_completely()
+        elif self._rewritten_entries != self._purged_entries and began_us >= self._purge_at_us:
+            await self._purge(complete=False)
+            self._purge_at_us = self._steady_us() + _PURGE_REST * (self._steady_us() - began_us)
+        return _POLL_S if unfinished and not self._obstacle() else ROUND_S
+
+    async def _serve(self) -> list[str]:
+        """Carry out a request. Returns what prevents its completion."""
+        self._state = "waiting"
+        hosted = [partition for partition in self._partitions if partition in self._kept]
+        found = await asyncio.gather(*map(self._newest_record, hosted))
+        newest = dict(zip(hosted, found, strict=True))
+        began_us, seen, moved_at = self._wall_us(), None, self._loop.time()
+        commits = self._commits()
+        while True:
+            unfinished = await self._round(began_us, is_requested=True, at_least=commits)
+            left = {p: why for p, record in newest.items() if (why := self._lacks(p, record))}
+            if not left and not unfinished:
+                break
+            now = [(self._replica.commit_index(p), progress_of(self._storage, p)) for p in left]
+            now += [(0, progress_of(self._storage, p)) for p in unfinished]
+            if now != seen and not self._obstacle():
+                seen, moved_at = now, self._loop.time()
+            elif self._loop.time() - moved_at > STALL_S:
+                left = {**dict.fromkeys(unfinished, "it could not be rewritten"), **left}
+                break
+            if all(isinstance(newest[p], str) for p in left) and not unfinished:
+                break
+            self._state = "waiting"
+            await asyncio.sleep(_POLL_S)
+        obstacle = self._obstacle()
+        await self._purge_completely()
+        by_reason: dict[str, list[str]] = {}
+        for partition, why in sorted(left.items()):
+            by_reason.setdefault(obstacle or why, []).append(str(partition))
+        return [f"partition {', '.join(numbers)}: {why}" for why, numbers in by_reason.items()]
+
+    async def _newest_record(self, partition: int) -> int | str:
+        """The version of the partition's newest deletion record, or why it is unknown."""
+        read = ReadStream(deletions_stream(partition, len(self._partitions)), limit=1)
+        try:
+            return (await asked(self._submit, read, StreamPage)).current_version
+        except NotFound:
+            return 0
+        except AllsourceError as error:
+            return f"no leader confirmed the newest deletion [{error.code}]"
+
+    def _lacks(self, partition: int, record: int | str) -> str:
+        """Why the local replica may still hold data that was deleted up to `record`; empty if it cannot."""
+        if partition not in self._kept:
+            return ""
+        if isinstance(record, str):
+            return record
+        if progress_of(self._storage, partition).cleared >= record:
+            return ""
+        if partition not in self._replica.core.groups:
+            return "the replica is corrupt or has moved, and is not erased yet"
+        return "the replica has not received the newest deletion"
+
+    async def _round(
+        self, prune_until_us: int, *, is_requested: bool, at_least: Mapping[int, int] | None = None
+    ) -> Collection[int]:
+        """Scavenge each partition once. Returns those that have more to prune, or whose stored commit index
+        is below `at_least`."""
+        storage, groups, unfinished = self._storage, self._replica.core.groups, []
+        self._pending = {p: self._pending_in(p) for p in self._partitions if p in groups}
+        self._state, self._slice_began_us = "rewriting", self._steady_us()
+        for partition in self._partitions:
+            if (group := groups.get(partition)) is None:
+                continue
+            try:
+                stored = min(storage.load(partition).hard.commit, self._replica.commit_index(partition))
+                bound = min(stored, self.cuts.limit(partition, is_requested=is_requested))
+                forget_until_us = self._wall_us() - self._settings.deduplication_window_ms * 1000
+                run = Scavenge(
+                    storage, partition, bound, forget_until_us, prune_until_us, _PRUNED_PER_ROUND
+                )
+                is_done = await self._follow(partition, run)
+                if groups.get(partition) is not group:
+                    continue
+                if not is_done or run.has_more or bound < (at_least or {}).get(partition, 0):
+                    unfinished.append(partition)
+                self._pending[partition] = self._pending_in(partition)
+            except Corrupt as fault:
+                self._quarantine(partition, fault)
+            await self._rest()
+        return unfinished
+
+    async def _follow(self, partition: int, run: Scavenge) -> bool:
+        """Do the steps of a run. Returns False if it had to be abandoned, which only repeats work."""
+        groups, steps = self._replica.core.groups, run.steps()
+        group, entries, size = groups[partition], 0, 0
+        while groups.get(partition) is group and not self._obstacle():
+            try:
+                next(steps)
+            except StopIteration:
+                return True
+            finally:
+                self._rewritten_entries += run.rewritten_entries - entries
+                self._removed_bytes += max(0, run.removed_bytes - size)
+                entries, size = run.rewritten_entries, run.removed_bytes
+            await self._rest()
+        return False
+
+    async def _rest(self) -> None:
+        """Pause once a slice is used up, for as long as the share of the loop requires."""
+        now = self._steady_us()
+        worked_us = now - self._slice_began_us
+        if worked_us < SLICE_US:
+            return
+        if (total := sum(self._commits().values())) != self._commit_sum:
+            self._commit_sum, self._committed_at_us = total, now
+        percent = self._settings.loop_percent
+        if now - self._committed_at_us > _IDLE_US:
+            percent = max(percent, IDLE_PERCENT)
+        await asyncio.sleep(min(_PAUSE_S_MAX, worked_us / 1e6 * (100 - percent) / percent))
+        self._slice_began_us = self._steady_us()
+
+    def _obstacle(self) -> str:
+        """Why nothing may be rewritten now; empty if there is no reason."""
+        if self.cuts.is_held:
+            return "a checkpoint is being made"
+        if self._replica.stuck is not None:  # consensus has decided on writes that storage lacks
+            return self._replica.stuck.message
+        refusal = self._storage.pressure()
+        return refusal.reason if refusal is not None and refusal.up_to is Priority.MEMBERSHIP else ""
+
+    # -- purging
+
+    async def _purge(self, *, complete: bool) -> None:
+        self._state, entries = "purging", self._rewritten_entries
+        await asyncio.to_thread(self._storage.purge, complete=complete)
+        self._purged_entries = entries
+
+    async def _purge_completely(self) -> None:
+        before, cleared, began_s = self._stored or _Stored(), self._cleared(), self._wall_us() // 1_000_000
+        await self._purge(complete=True)
+        since_s = before.clean_since_s if cleared == before.cleared else self._wall_us() // 1_000_000
+        self._save(_Stored(began_s, cleared, since_s))
+
+    def _save(self, stored: _Stored) -> None:
+        self._storage.put_meta({_KEY: msgspec.msgpack.encode(stored)})
+        self._stored = stored
+
+    # -- the state of the partitions
+
+    def _commits(self) -> dict[int, int]:
+        return {partition: self._replica.commit_index(partition) for partition in self._partitions}
+
+    def _cleared(self) -> tuple[tuple[int, int, int], ...]:
+        return tuple(
+            (partition, self._kept[partition], cleared)
+            for partition in self._partitions
+            if partition in self._kept and (cleared := progress_of(self._storage, partition).cleared)
+        )
+
+    def _pending_in(self, partition: int) -> int:
+        try:
+            head = self._storage.head(partition, deletions_stream(partition, len(self._partitions)))
+        except Corrupt:  # the run finds it too
+            return 0
+        return 0 if head is None else max(0, head.version - progress_of(self._storage, partition).cleared)

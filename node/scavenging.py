@@ -1,0 +1,48 @@
+"""Serves `/v1/scavenge`: starts a scavenge of this node, and reports what still holds deleted data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+from allsource.node.checkpoints import Checkpoints
+from allsource.node.replica.member import ServingNode
+from allsource.node.replica.scavenger import Scavenger
+from allsource.storage.model.errors import CheckpointsUnsupported, NoOwner
+
+
+class Scavenging:
+    """`member` returns None until the node has joined its cluster."""
+
+    def __init__(
+        self, node_id: str, member: Callable[[], ServingNode | None], checkpoints: Checkpoints
+    ) -> None:
+        self._node_id = node_id
+        self._member = member
+        self._checkpoints = checkpoints
+
+    async def start(self) -> dict[str, Any]:
+        """Request a scavenge, and return the report."""
+        await self._scavenger().request()
+        return await self.report()
+
+    async def report(self) -> dict[str, Any]:
+        """The scavenger's state, and the checkpoints that may hold deleted data, as JSON."""
+        scavenger = self._scavenger()
+        try:
+            listed = (await self._checkpoints.listed())["checkpoints"]
+        except CheckpointsUnsupported:
+            listed = []
+        holding = [one for one in listed if scavenger.may_hold_deleted(_seconds(one["taken"]))]
+        return {"node": self._node_id, **scavenger.report(), "checkpoints": holding}
+
+    def _scavenger(self) -> Scavenger:
+        member = self._member()
+        if member is None:
+            raise NoOwner("this node has not joined its cluster yet")
+        return member.scavenger
+
+
+def _seconds(time: str | None) -> float | None:
+    return None if time is None else datetime.fromisoformat(time).timestamp()

@@ -1,0 +1,238 @@
+"""The scavenger, in nodes with simulated links: when it runs, how far, and what it reports."""
+
+from __future__ import annotations
+
+import asyncio
+from uuid import uuid4
+
+import pytest
+
+from allsource.cluster.protocol.requests import ReadMark, ReadStream
+from allsource.config.schema import ScavengeSettings
+from allsource.node.replica import cut_guard, scavenger
+from allsource.storage.model import deletions
+from allsource.storage.model import scavenge as model
+from allsource.storage.model.append import AppendRequest, append_part, deletion_request
+from allsource.storage.model.entry import GAP, Mark
+from allsource.storage.model.errors import AllsourceError, Corrupt, DiskFull, Overloaded
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.log import HardState, PartitionWrite
+from tests.node.members import Cluster, streams_in, until
+
+PARTITIONS = 2
+STREAM, OTHER = streams_in(0, 2, PARTITIONS)
+SECRET = b'"a secret"'
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr(scavenger, "ROUND_S", 0.01)
+    monkeypatch.setattr(scavenger, "AFTER_FAILURE_S", 0.01)
+
+
+def nodes(count, **settings):
+    return Cluster(count, partitions=PARTITIONS, scavenge=ScavengeSettings(**settings))
+
+
+async def write(cluster, request):
+    answer = await cluster.ask("n1", request, timeout_ms=60_000)
+    assert not isinstance(answer, AllsourceError), answer
+    return answer
+
+
+async def append(cluster, count=1, stream=STREAM, data=SECRET):
+    for _ in range(count):
+        await write(cluster, AppendRequest((append_part(stream, [NewEvent("T", data)], "any"),)))
+
+
+async def delete(cluster):
+    await write(cluster, deletion_request(deletions.deletion(STREAM), uuid4().bytes, PARTITIONS))
+
+
+async def move(cluster, *positions):
+    for position in positions:
+        await write(cluster, AppendRequest((), marks=(Mark("m", position, 0),), partition=0))
+
+
+def log_of(cluster, node="n1"):
+    return cluster.storages[node].entries(0, 1, 1 << 40, 1 << 30)
+
+
+def secrets(cluster, node="n1"):
+    return sum(entry.record.count(SECRET) for entry in log_of(cluster, node))
+
+
+def moves(cluster):
+    marks = [mark for entry in log_of(cluster) for one in entry.appends for mark in one.marks]
+    return [mark.position for mark in marks if mark.name == "m"]
+
+
+async def requested(cluster, node="n1"):
+    """Run a requested scavenge, and return its problems."""
+    service = cluster.members[node].scavenger
+    await service.request()
+    await until(lambda: service.report()["finished"] == service.report()["requested"])
+    return service.report()["problems"]
+
+
+async def rounds(cluster, monkeypatch):
+    """Wait until a whole background round has run."""
+    service, begun = cluster.members["n1"].scavenger, []
+    wake = service._wake
+    monkeypatch.setattr(service, "_wake", lambda: (begun.append(1), wake()))
+    await until(lambda: len(begun) > 2)
+
+
+async def test_every_replica_removes_deleted_data_without_being_asked():
+    async with nodes(3, deduplication_window_ms=0) as cluster:
+        await append(cluster, 5)
+        await append(cluster, stream=OTHER, data=b"1")
+        await until(lambda: all(secrets(cluster, node) == 5 for node in cluster.members))
+        await delete(cluster)
+        for node, member in cluster.members.items():
+            await until(lambda m=member: m.scavenger.figures()["scavenge_last_purge_timestamp_seconds"])
+            await until(lambda node=node: GAP in {entry.kind for entry in log_of(cluster, node)})
+            assert secrets(cluster, node) == 0
+            assert list(cluster.storages[node].verify(0)) == []
+        assert (await write(cluster, ReadStream(OTHER))).current_version == 1
+
+
+async def test_moves_are_pruned_only_after_a_request_and_recent_ones_only_by_one(monkeypatch):
+    async with nodes(1) as cluster:
+        await move(cluster, 1, 2, 3)
+        cluster.ahead_us["n1"] = 2 * scavenger.MOVES_KEPT_S * 1_000_000
+        await rounds(cluster, monkeypatch)
+        assert moves(cluster) == [1, 2, 3]
+        assert not cluster.storages["n1"].has_deletions
+        assert await requested(cluster) == []
+        assert moves(cluster) == [3]
+        await move(cluster, 4, 5)
+        cluster.ahead_us["n1"] *= 2
+        await move(cluster, 6)
+        await until(lambda: moves(cluster) == [5, 6])  # a restore can still rewind to 5
+        await rounds(cluster, monkeypatch)
+        assert moves(cluster) == [5, 6]
+        assert (await write(cluster, ReadMark(0, "m"))).position == 6
+
+
+async def test_a_request_prunes_a_long_log_in_several_rounds(monkeypatch):
+    monkeypatch.setattr(scavenger, "_PRUNED_PER_ROUND", 3)
+    monkeypatch.setattr(model, "STEP_BYTES", 4)
+    async with nodes(1) as cluster:
+        await move(cluster, *range(1, 12))
+        assert await requested(cluster) == []
+        assert moves(cluster) == [11]
+
+
+async def test_nothing_above_the_stored_commit_index_is_rewritten(monkeypatch):
+    async with nodes(1) as cluster:
+        await append(cluster)
+        storage = cluster.storages["n1"]
+        store, last = storage.write, storage.load(0).last_index
+
+        def lagging(write):
+            hard = write.hard and HardState(write.hard.term, write.hard.vote, min(write.hard.commit, last))
+            return PartitionWrite(write.partition, hard, write.truncate_from, write.entries)
+
+        monkeypatch.setattr(storage, "write", lambda writes: store(list(map(lagging, writes))))
+        monkeypatch.setattr(scavenger, "STALL_S", 0.05)
+        await delete(cluster)
+        assert len(await requested(cluster)) == 1
+        assert secrets(cluster) == 1
+        assert cluster.members["n1"].scavenger.report()["pending_deletions"] == 1
+
+
+async def test_no_rewrite_rests_on_a_record_after_the_cut_of_a_checkpoint(monkeypatch):
+    async with nodes(1) as cluster:
+        member = cluster.members["n1"]
+        await append(cluster)
+        member.scavenger.cuts.expect_cut()
+        cut = [member.replica.commit_index(partition) for partition in range(PARTITIONS)]
+        await delete(cluster)
+        await rounds(cluster, monkeypatch)
+        with member.scavenger.cuts.checkpointing(cut):
+            await rounds(cluster, monkeypatch)
+            assert secrets(cluster) == 1
+        await until(lambda: not secrets(cluster))
+        with pytest.raises(Overloaded), member.scavenger.cuts.checkpointing(cut):
+            pass
+
+
+async def test_a_cut_without_a_checkpoint_delays_a_request_only_briefly(monkeypatch):
+    monkeypatch.setattr(cut_guard, "REQUESTED_LIMIT_US", 50_000)
+    async with nodes(1) as cluster:
+        await append(cluster)
+        cluster.members["n1"].scavenger.cuts.expect_cut()
+        await delete(cluster)
+        assert await requested(cluster) == []
+        assert not secrets(cluster)
+
+
+async def test_a_replica_that_cannot_reach_a_leader_does_not_report_success(monkeypatch):
+    monkeypatch.setattr("allsource.node.requests.internal.TIMEOUT_MS", 200)
+    async with nodes(3) as cluster:
+        await append(cluster)
+        await until(lambda: secrets(cluster, "n3"))
+        cluster.cut("n3", "n1")
+        cluster.cut("n3", "n2")
+        await delete(cluster)
+        assert await requested(cluster, "n3")
+        assert secrets(cluster, "n3")
+
+
+async def test_a_run_is_abandoned_when_its_partition_is_quarantined(monkeypatch):
+    monkeypatch.setattr(model, "STEP_BYTES", 4)
+    monkeypatch.setattr(scavenger, "STALL_S", 0.05)
+    monkeypatch.setattr("allsource.node.requests.internal.TIMEOUT_MS", 200)
+    async with nodes(1) as cluster:
+        await append(cluster, 5)
+        storage, member = cluster.storages["n1"], cluster.members["n1"]
+        rewrite = storage.rewrite
+
+        def once(partition, entries, meta):
+            rewrite(partition, entries, meta)
+            if entries:
+                member.driver.quarantine(0, Corrupt("a bad block"))
+
+        monkeypatch.setattr(storage, "rewrite", once)
+        await delete(cluster)
+        await until(lambda: secrets(cluster) < 5)
+        assert await requested(cluster)
+        assert secrets(cluster) == 4
+
+
+async def test_a_failed_purge_is_reported_and_repeated(monkeypatch):
+    async with nodes(1) as cluster:
+        service = cluster.members["n1"].scavenger
+
+        def full(*, complete):
+            raise DiskFull("no room")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.storages["n1"], "purge", full)
+            await append(cluster)
+            await delete(cluster)
+            assert await requested(cluster) == ["no room"]
+            assert service.may_hold_deleted(1 << 40)
+        await until(lambda: service.report()["purged_at"])
+        assert service.figures()["scavenge_failures"]
+        assert service.may_hold_deleted(0)
+        assert not service.may_hold_deleted(1 << 40)
+
+
+async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
+    async with nodes(1, loop_percent=20) as cluster:
+        service, now, pauses = cluster.members["n1"].scavenger, [10**7], []
+        service.stop()
+
+        async def sleep(seconds):
+            pauses.append(seconds)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(service, "_steady_us", lambda: now[0])
+            patch.setattr(asyncio, "sleep", sleep)
+            for idle_us in (0, 2_000_000):
+                service._slice_began_us = now[0] + idle_us
+                now[0] += idle_us + 4000
+                await service._rest()
+        assert pauses == pytest.approx([0.016, 0.004])
