@@ -28,6 +28,7 @@ nav:
       - Tags and marks: guides/tags-and-marks.md
       - Subscriptions: guides/subscriptions.md
       - Consumer groups: guides/consumer-groups.md
+      - Delete events: guides/deleting.md
       - Embedded use: guides/embedded.md
       - Search and analytics: guides/analytics.md
       - Threads, forks and gevent: guides/threads-and-processes.md

@@ -307,9 +307,9 @@ def build_node(
     me = settings.node(node_id)
     native_at, http_at = listen_address(settings, me), http_listen_address(settings, me)
     server = Server(
-        NativeHandler(participation, users.named, accounts, instruments.refused)
+        NativeHandler(participation, users.named, accounts, instruments.refused, audit)
         if users is not None
-        else NativeHandler(participation),
+        else NativeHandler(participation, audit=audit),
         _acceptor(
             settings,
             identity,

@@ -35,6 +35,8 @@ class Caller(Protocol):
     """Whether responses can no longer be delivered."""
     user: str
     """The user to authorize the requests for; empty if they need no authorization here."""
+    origin: str
+    """The caller's address; empty if a peer forwards its requests."""
 
     def __hash__(self) -> int: ...
 
@@ -67,6 +69,7 @@ class Principal:
     """The `Caller` for one user on one peer's connection."""
 
     user = ""
+    origin = ""
 
     def __init__(self, link: Link, turns: TimeSlices, share: UserWindow) -> None:
         self._link = link

@@ -1,8 +1,8 @@
 """Decides whether a user may make a request, for both APIs.
 
 A grant of the required role must cover everything that the request touches. An append touches its streams,
-their tags and its marks. A read touches its stream, its tag, or all streams with its prefix. Nothing is
-looked up, so a denial does not reveal what exists.
+their tags and its marks. A read touches its stream, its tag, or all streams with its prefix. A deletion
+touches the stream that it names. Nothing is looked up, so a denial does not reveal what exists.
 
 System streams begin with `$`. Those of a consumer group are open to its consumers. The role `ops` may read
 all of them and see each group's progress.
@@ -30,11 +30,11 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.grants import Rights, Role
 from allsource.node.admission.users import User
-from allsource.storage.model.append import TIME_MARK
+from allsource.storage.model.append import TIME_MARK, deletion_in
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import AccessDenied
+from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.groups import group_owning, owner_of_mark
-from allsource.storage.model.partition import GROUPS, OWN, STREAM_ID_BYTES_MAX, tag_of
+from allsource.storage.model.partition import DELETIONS, GROUPS, OWN, STREAM_ID_BYTES_MAX, tag_of
 
 
 class MissingGrant(NamedTuple):
@@ -70,6 +70,8 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
     for part in request.parts:
         stream = part.stream
         if stream[:1] == OWN:
+            if stream.startswith(DELETIONS):
+                return _deletion(rights, request, stream)
             group = group_owning(stream)
             if not group:
                 return MissingGrant("append", "the system stream", stream)
@@ -86,6 +88,20 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
         elif not rights.consume.covers(owner := owner_of_mark(mark.name)):
             return MissingGrant("consume", "mark or group", owner)
     return None
+
+
+def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGrant | None:
+    """Check an append to the deletion stream `records`, which must carry one command and nothing else."""
+    try:
+        command = deletion_in(request)
+    except InvalidRequest:
+        command = None
+    if command is None:
+        return MissingGrant("append", "the system stream", records)
+    stream = command.stream
+    if stream[:1] == OWN:
+        return MissingGrant("delete", "the system stream", stream)
+    return None if rights.delete_streams.covers(stream) else MissingGrant("delete", "stream", stream)
 
 
 def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, get_args
 
-Role = Literal["read", "append", "consume", "ops", "admin"]
+Role = Literal["read", "append", "consume", "ops", "admin", "delete"]
 Names = Literal["streams", "tags", "groups"]
 
 ROLES: tuple[Role, ...] = get_args(Role)
 """`read` and `append`: events. `consume`: join consumer groups and move marks. `ops`: metrics, checkpoints
-and system streams. `admin`: change the cluster's members."""
+and system streams. `admin`: change the cluster's members. `delete`: truncate, delete and erase streams."""
 
 NAMES_OF: dict[Role, tuple[Names, ...]] = {
     "read": ("streams", "tags"),
@@ -23,6 +23,7 @@ NAMES_OF: dict[Role, tuple[Names, ...]] = {
     "consume": ("groups",),
     "ops": (),
     "admin": (),
+    "delete": ("streams",),
 }
 """The kinds of name to which each role can be restricted. A mark counts as a group with its name."""
 
@@ -75,6 +76,7 @@ class Rights(NamedTuple):
     append_streams: Coverage
     append_tags: Coverage
     consume: Coverage
+    delete_streams: Coverage
 
     @classmethod
     def of(cls, grants: Iterable[Grant]) -> Rights:
@@ -87,6 +89,7 @@ class Rights(NamedTuple):
             _reach(grants, "append", "streams"),
             _reach(grants, "append", "tags"),
             _reach(grants, "consume", "groups"),
+            _reach(grants, "delete", "streams"),
         )
 
     def include(self, others: Rights) -> bool:

@@ -3,6 +3,9 @@
 A read of a whole partition and a list of all streams include system streams, and the cluster status shows
 how much is stored. Users with the role `ops` see all of this. For other users, the events of system streams
 are blanked. They keep their positions, because subscribers to a partition count them.
+
+Deletion records stay visible. They name only streams that the reader may read, and a projection needs them
+to purge its own copy.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_events
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.partition import OWN
+from allsource.storage.model.partition import DELETIONS, OWN
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
@@ -57,7 +60,7 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     """The response without its privileged parts."""
     if isinstance(outcome, PartitionPage):
         runs = outcome.runs
-        if any(run.stream[:1] == OWN for run in runs):
+        if any(map(_is_hidden, runs)):
             return outcome._replace(runs=tuple(map(_blank, runs)))
     elif isinstance(outcome, StreamsPage):
         shown = tuple(info for info in outcome.streams if info.stream[:1] != OWN)
@@ -68,8 +71,12 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     return outcome
 
 
+def _is_hidden(run: Run) -> bool:
+    return run.stream[:1] == OWN and not run.stream.startswith(DELETIONS)
+
+
 def _blank(run: Run) -> Run:
-    if run.stream[:1] != OWN:
+    if not _is_hidden(run):
         return run
     return run._replace(stream=HIDDEN_STREAM, first_version=1, chunk=_blank_chunk(run.chunk.count))
 

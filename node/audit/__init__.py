@@ -1,6 +1,7 @@
-"""The system stream `$audit`, which records administrative actions and rejected credentials.
+"""The system stream `$audit`, which records administrative actions, deletions and rejected credentials.
 
 * `record`: the content of an audit event (pure).
+* `deletions`: the record of a truncation, deletion or erasure.
 * `rate_limit`: bounds the number of records (pure).
 * `trail`: appends the records in the background.
 

@@ -2,7 +2,8 @@
 
 The limit is a burst of `AT_ONCE` plus one per `EVERY_S`: 2,980 records of each kind a day, or 8,940 in all.
 A record takes about 400 bytes and at most 4 KiB (`record`), so a node under constant attack adds about 4 MB
-a day to every node's store.
+a day to every node's store. Failed deletions have a limit of their own, so that they cannot crowd out other
+records. Successful ones have none, because each is an authorized write anyway.
 """
 
 from __future__ import annotations

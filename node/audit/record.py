@@ -12,6 +12,7 @@ Its type is `ActDone`, `ActFailed` or `TurnedAway`, and its data is a JSON objec
     missing   if any: how many earlier records of this node are only in its log
 
 An action may add fields, such as `users`: the users that a reloaded file adds, removes and changes.
+A deletion adds `operation`, `stream`, and one of `before`, `forever` and `versions`.
 """
 
 from __future__ import annotations
@@ -38,6 +39,11 @@ class Record(NamedTuple):
     facts: Mapping[str, object]
     missing: int = 0
     """Earlier records that were dropped."""
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether it records a truncation, deletion or erasure, or an attempt at one."""
+        return "operation" in self.facts and "stream" in self.facts
 
     def event(self) -> NewEvent:
         """The event, with a new id."""

@@ -4,20 +4,24 @@
 retries each with the same event id until it is committed. Without a quorum, records wait in memory. Records
 that exceed the queue or the rate limit (`rate_limit`) are dropped; the log and the next stored record
 report how many.
+
+One command can delete thousands of streams. Those records have their own, larger queue, and are appended
+in batches.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
 from allsource.node.audit.rate_limit import RecordLimiter
 from allsource.node.audit.record import Record, fitting
-from allsource.node.observe.audit import KINDS
+from allsource.node.observe.audit import DONE, KINDS
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.concurrency.background import keep_running
@@ -28,6 +32,9 @@ from allsource.storage.model.partition import AUDIT_STREAM
 
 WAITING_MAX = 500
 """The queue's capacity: at most 2 MB, at 4 KiB per record."""
+DELETIONS_WAITING_MAX = 50_000
+"""The capacity of the queue of successful deletions."""
+DELETIONS_AT_ONCE = 100
 PAUSE_S = 0.5
 """The delay between two attempts."""
 WARN_AFTER_US = 10_000_000
@@ -52,23 +59,27 @@ class AuditTrail:
         self._log = log
         self._steady_us = steady_us
         self._wall_us = wall_us
-        self._limiters = {kind: RecordLimiter() for kind in KINDS}
+        self._limiters = {(kind, deletes): RecordLimiter() for kind in KINDS for deletes in (False, True)}
         self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
+        self._deletions: asyncio.Queue[Record] = asyncio.Queue(DELETIONS_WAITING_MAX)
         self._missing = 0
         """Dropped records that no queued record reports yet."""
         self._unreported = 0
         """Records taken that are neither stored nor reported as missing in the stream yet."""
         self._left_out, self._held_up = LogBackoff(steady_us), LogBackoff(steady_us)
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
 
     def take(self, kind: str, facts: Mapping[str, object]) -> None:
         """Queue a record, or drop it if it exceeds a limit. Never blocks or raises."""
         self._unreported += 1
-        if self._waiting.full() or not self._limiters[kind].takes(self._steady_us() / 1_000_000):
+        record = Record(kind, self._node_id, self._wall_us(), fitting(facts), self._missing)
+        is_unlimited = kind == DONE and record.is_deletion
+        queue = self._deletions if is_unlimited else self._waiting
+        limiter = self._limiters[kind, record.is_deletion]
+        if queue.full() or not (is_unlimited or limiter.takes(self._steady_us() / 1_000_000)):
             self._leave_out(1)
             return
-        record = Record(kind, self._node_id, self._wall_us(), fitting(facts), self._missing)
-        self._waiting.put_nowait(record)
+        queue.put_nowait(record)
         self._missing = 0
 
     def _leave_out(self, records: int) -> None:
@@ -83,20 +94,22 @@ class AuditTrail:
 
     def start(self) -> None:
         """Start storing queued records."""
-        storing = keep_running(self._store_forever, "storing the audit log")
-        self._task = asyncio.get_running_loop().create_task(storing, name="audit")
+        for queue, at_once in ((self._waiting, 1), (self._deletions, DELETIONS_AT_ONCE)):
+            storing = keep_running(partial(self._store_forever, queue, at_once), "storing the audit log")
+            self._tasks.append(asyncio.get_running_loop().create_task(storing, name="audit"))
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until every queued record is stored, or until the timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._waiting.join()
+                await self._deletions.join()
 
     async def stop(self) -> None:
         """Stop storing, and log how many records remain unstored."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
+        for task in self._tasks:
+            task.cancel()
+            await asyncio.wait((task,))
         if self._unreported:
             self._log.warning(
                 f"stopping before all records are stored in {AUDIT_STREAM}: the rest appear only in this "
@@ -106,23 +119,27 @@ class AuditTrail:
 
     # -- the task
 
-    async def _store_forever(self) -> None:
+    async def _store_forever(self, queue: asyncio.Queue[Record], at_once: int) -> None:
         while True:
-            record = await self._waiting.get()
+            records = [await queue.get()]
+            while len(records) < at_once and not queue.empty():
+                records.append(queue.get_nowait())
+            count = sum(1 + record.missing for record in records)
             try:
-                if await self._is_stored(record):
-                    self._unreported -= 1 + record.missing
+                if await self._are_stored(records):
+                    self._unreported -= count
                 else:
-                    self._leave_out(1 + record.missing)
+                    self._leave_out(count)
             except Exception:
-                self._leave_out(1 + record.missing)
+                self._leave_out(count)
                 raise
             finally:
-                self._waiting.task_done()
+                for _ in records:
+                    queue.task_done()
 
-    async def _is_stored(self, record: Record) -> bool:
-        """Store a record, retrying without limit. Returns False if it is rejected permanently."""
-        chunks = pack_events([record.event()], compress=False)
+    async def _are_stored(self, records: Sequence[Record]) -> bool:
+        """Store records, retrying without limit. Returns False if they are rejected permanently."""
+        chunks = pack_events([record.event() for record in records], compress=False)
         request = AppendRequest((AppendPart(AUDIT_STREAM, ANY, chunks),))
         since_us = self._steady_us()
         while True:
@@ -132,6 +149,9 @@ class AuditTrail:
                 self._warn_of_delay(since_us, error)
                 await asyncio.sleep(PAUSE_S)
             except AllsourceError as error:  # for example, the record exceeds the event size limit
+                if len(records) > 1:  # the limits of an append may be lower than a batch
+                    stored = [await self._are_stored([record]) for record in records]
+                    return all(stored)
                 self._log.error(f"a record cannot be stored in {AUDIT_STREAM}", reason=error.message)
                 return False
             else:
@@ -147,6 +167,6 @@ class AuditTrail:
         if self._steady_us() - since_us >= WARN_AFTER_US and self._held_up.holds():
             self._log.warning(
                 f"records for {AUDIT_STREAM} wait in memory until they can be stored",
-                records=1 + self._waiting.qsize(),
+                records=1 + self._waiting.qsize() + self._deletions.qsize(),
                 reason=error.message,
             )

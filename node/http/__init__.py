@@ -33,6 +33,7 @@ Requests::
 Routes::
 
     streams              appends, reads and cluster status
+    deletions            truncation, deletion and erasure
     cluster              the cluster map and membership changes
     checkpoints          checkpoints and consistent cuts
     subscriptions/       Server-Sent Events and WebSocket

@@ -22,6 +22,7 @@ from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
 from allsource.node.http.cluster import Controller, OldNodeCheck, cluster_routes
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.deletions import deletion_routes
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
 from allsource.node.http.guards import Hosts, check_founding, check_source
@@ -100,7 +101,12 @@ def make_app(
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
     subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
-    routes = [*Streams(service, limits, partitions, admission).routes(), *subscriptions.routes()]
+    streams = Streams(service, limits, partitions, admission)
+    routes = [
+        *streams.routes(),
+        *deletion_routes(streams.submit, partitions, audit),
+        *subscriptions.routes(),
+    ]
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)
     if secrets:

@@ -3,8 +3,8 @@
 The first of these credentials that is present decides::
 
     X-Allsource-Signature: ...      signed with the cluster secret (`config.admin_key`): may do everything
-    Authorization: Bearer TOKEN     a user's token, or the client secret, which may read, append and
-                                    consume everything
+    Authorization: Bearer TOKEN     a user's token, or the client secret, which may read, append,
+                                    consume and delete everything
     the connection's certificate    names a user
 
 Only the probes need no credential. `ROLE_OF` gives the role that each route requires;
@@ -49,6 +49,9 @@ ROLE_OF: Mapping[str, Role | None] = {
     "GET /v1/asyncapi.json": None,
     "POST /v1/streams/{stream}/events": None,
     "POST /v1/append": None,
+    "POST /v1/streams/{stream}/truncate": None,
+    "POST /v1/streams/{stream}/erase": None,
+    "DELETE /v1/streams/{stream}": None,
     "GET /v1/streams/{stream}/events": None,
     "GET /v1/streams/{stream}": None,
     "GET /v1/streams": None,

@@ -47,7 +47,7 @@ from allsource.node.http.shapes import (
 )
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import DELETIONS, OWN, tag_of
 from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"
@@ -93,8 +93,9 @@ def respond(
 def answer(
     body: bytes, form: str, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> web.Response:
-    """A response with an already rendered body. `form` is its media type."""
-    headers = {"Vary": "Accept", **(headers or {})}
+    """A response with an already rendered body. `form` is its media type. No cache may store it,
+    because any event can be deleted."""
+    headers = {"Vary": "Accept", "Cache-Control": "no-store", **(headers or {})}
     return Answer(body=body, status=status, headers=headers, content_type=form.partition(";")[0])
 
 
@@ -159,6 +160,7 @@ def stream_facts(page: StreamPage | StreamInfo) -> StreamFacts:
     return {
         "stream": page.stream,
         "partition": page.partition,
+        "first_version": page.first_version,
         "current_version": page.current_version,
         "created_at": rfc3339(page.created_us),
         "updated_at": rfc3339(page.updated_us),
@@ -178,8 +180,9 @@ def stream_page(form: str, page: StreamPage, asked: ReadStream) -> bytes:
     facts = {
         "stream": page.stream,
         "partition": page.partition,
+        "first_version": page.first_version,
         "current_version": page.current_version,
-        "next_from": page.next_from or None,
+        **_continuation(page),
     }
     return _page(form, facts, _wanted(page, asked))
 
@@ -190,13 +193,21 @@ def tag_page(form: str, page: TagPage, asked: ReadTag) -> bytes:
         "tag": page.tag,
         "partition": page.partition,
         "last_number": page.last_number,
-        "next_from": page.next_from or None,
+        **_continuation(page),
     }
     return _page(form, facts, _wanted(page, asked))
 
 
+def _continuation(page: StreamPage | PartitionPage | TagPage) -> dict[str, int | None]:
+    return {"next_from": page.next_from or None, **({"deleted": page.deleted} if page.deleted else {})}
+
+
 def _wanted(page: StreamPage | PartitionPage | TagPage, asked: PageRead) -> list[Event]:
-    return of_types(page.events(), asked.types, asked.not_types)
+    """The page's events. A partition shows its deletion records only for a prefix of system streams."""
+    events = of_types(page.events(), asked.types, asked.not_types)
+    if isinstance(asked, ReadPartition) and asked.prefix[:1] != OWN:
+        return [event for event in events if not event.stream.startswith(DELETIONS)]
+    return events
 
 
 def mark(state: MarkState) -> MarkFacts:
@@ -215,7 +226,7 @@ def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> byte
     facts = {
         "partition": page.partition,
         "last_position": page.last_position,
-        "next_from": page.next_from or None,
+        **_continuation(page),
     }
     return _page(form, facts, _wanted(page, asked))
 
@@ -223,7 +234,9 @@ def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> byte
 def event_json(event: Event) -> bytes:
     """One event as JSON. Valid JSON data is embedded exactly as written."""
     extra = b""
-    if event.encoding == BINARY or not is_json(event.data):
+    if event.erased:
+        data, extra = b"null", b',"erased":true'
+    elif event.encoding == BINARY or not is_json(event.data):
         data, extra = _base64(event.data), b',"encoding":"base64"'
     else:
         data = event.data
@@ -262,7 +275,9 @@ def _event_map(event: Event) -> dict[str, Any]:
     }
     if event.tag_number:
         found["tag"], found["tag_number"] = tag_of(event.stream), event.tag_number
-    if event.encoding != BINARY and is_json(event.data):
+    if event.erased:
+        found["data"], found["erased"] = None, True
+    elif event.encoding != BINARY and is_json(event.data):
         found["encoding"] = "json"
     if event.metadata and is_json(event.metadata):
         found["metadata_encoding"] = "json"

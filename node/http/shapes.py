@@ -24,6 +24,8 @@ _Token = Annotated[
 _NextFrom = Annotated[
     int | None, Meta(description="The `from` of the next page; null if there are no more events yet.")
 ]
+_FirstVersion = Annotated[int, Meta(ge=1, description="The events below this version are deleted.")]
+_Deleted = Annotated[int, Meta(ge=1, description="How many deleted events this page has passed over.")]
 
 
 class AppendedPart(TypedDict):
@@ -54,6 +56,15 @@ class Appended(TypedDict):
     token: _Token
 
 
+class Removed(TypedDict):
+    """The result of a truncation, deletion or erasure. `position` is that of its deletion record."""
+
+    stream: str
+    partition: _Partition
+    position: _Position
+    token: _Token
+
+
 class StoredEvent(TypedDict):
     """An event as it is stored."""
 
@@ -68,6 +79,11 @@ class StoredEvent(TypedDict):
     timestamp: _Time
     data: Annotated[Any, Meta(description="Exactly as written; a string if `encoding` is present.")]
     metadata: Annotated[Any, Meta(description="Null if the event has no metadata.")]
+    erased: NotRequired[
+        Annotated[
+            bool, Meta(description="Data and metadata were erased.", extra_json_schema={"const": True})
+        ]
+    ]
     encoding: NotRequired[
         Annotated[
             str, Meta(description="`data` is base64-encoded bytes.", extra_json_schema={"const": "base64"})
@@ -86,6 +102,7 @@ class StreamFacts(TypedDict):
 
     stream: str
     partition: _Partition
+    first_version: _FirstVersion
     current_version: _Version
     created_at: _Time
     updated_at: _Time
@@ -105,8 +122,10 @@ class StreamPage(TypedDict):
 
     stream: str
     partition: _Partition
+    first_version: _FirstVersion
     current_version: _Version
     next_from: _NextFrom
+    deleted: NotRequired[_Deleted]
     events: list[StoredEvent]
 
 
@@ -124,6 +143,7 @@ class PartitionPage(TypedDict):
             )
         ),
     ]
+    deleted: NotRequired[_Deleted]
     events: list[StoredEvent]
 
 
@@ -134,6 +154,7 @@ class TagPage(TypedDict):
     partition: _Partition
     last_number: Annotated[int, Meta(ge=0, description="The number of the tag's newest event, or 0.")]
     next_from: _NextFrom
+    deleted: NotRequired[_Deleted]
     events: list[StoredEvent]
 
 

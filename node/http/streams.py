@@ -1,6 +1,6 @@
 """The routes for appends, reads and cluster status: validate a request, submit it, render the result.
 
-Each public method of `Streams` handles one route, and `Streams.routes` lists them.
+`Streams.routes` lists the methods that handle a route.
 """
 
 from __future__ import annotations
@@ -131,6 +131,10 @@ class Streams:
         asked = await self._read_append(request, None)
         result = await self._append(request, asked, query)
         return answers.respond(request, answers.appended(result), _status(result))
+
+    async def submit(self, request: web.Request, asked: AppendRequest, query: Query) -> AppendResult:
+        """Authorize and submit an append that another route has built."""
+        return await self._ask(request, asked, query, AppendResult)
 
     async def _append(self, request: web.Request, asked: AppendRequest, query: Query) -> AppendResult:
         try:

@@ -8,13 +8,16 @@ from typing import Protocol
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Hello
-from allsource.cluster.protocol.requests import Request, Result
+from allsource.cluster.protocol.requests import AppendRequest, Request, Result
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.redaction import Reply, redacting
-from allsource.node.admission.users import User, Users
+from allsource.node.admission.users import WITH_CLIENT_SECRET, User, Users
+from allsource.node.audit.deletions import auditing
+from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
 from allsource.storage.model.errors import AllsourceError, Overloaded
+from allsource.storage.model.partition import DELETIONS
 
 
 class Connection(Hashable, Protocol):
@@ -22,6 +25,7 @@ class Connection(Hashable, Protocol):
 
     closing: bool
     user: str
+    origin: str
 
     def accepts_responses(self) -> bool: ...
 
@@ -48,6 +52,7 @@ class NativeHandler:
 
     `participation` drops consensus messages until this node has joined. `user_of` looks up a user's current
     entry. `accounts` tracks per-user limits. `refused` is called for each request rejected here.
+    `audit` records the deletions of clients.
     """
 
     def __init__(
@@ -56,7 +61,9 @@ class NativeHandler:
         user_of: Callable[[str], User | None] = lambda name: None,
         accounts: Accounts | None = None,
         refused: Callable[[AllsourceError], None] = lambda error: None,
+        audit: Audit | None = None,
     ) -> None:
+        self._audit = audit
         self._participation = participation
         self._user_of = user_of
         self._accounts = accounts
@@ -67,6 +74,11 @@ class NativeHandler:
     ) -> None:
         """A request of a client, or (`forwarded`) of a peer."""
         reply: Reply = _Answer(connection, request_id)
+        if isinstance(request, AppendRequest) and not forwarded and self._audit is not None:
+            parts = request.parts
+            if parts and parts[0].stream.startswith(DELETIONS):
+                who = connection.user or WITH_CLIENT_SECRET.name
+                reply = auditing(self._audit, who, connection.origin, request, reply)
         if connection.user:
             user = self._user_of(connection.user) or User(connection.user)  # a removed user has no grants
             if (refused := refusal(user, request)) is not None:

@@ -28,6 +28,8 @@ because a computed expectation has the type `str | int`."""
 _WORDS = {"any": ANY, "exists": EXISTS, "no_stream": NO_STREAM}
 _NAMES = {value: word for word, value in _WORDS.items()}
 VERSION_MAX = NUMBER_MAX
+NEVER_MET = VERSION_MAX
+"""A version that no stream has. A deletion that expects it only checks whether it would be allowed."""
 
 
 def parse_expected(value: object) -> ExpectedVersion:

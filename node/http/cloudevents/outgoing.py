@@ -1,7 +1,8 @@
 """Renders stored events as CloudEvents.
 
 An event that arrived as a CloudEvent is returned unchanged. Any other event gets generated attributes, plus
-those entries of its metadata that are valid attributes.
+those entries of its metadata that are valid attributes. An erased event has no data, and the extension
+attribute `erased`.
 """
 
 from __future__ import annotations
@@ -64,8 +65,10 @@ def cloud_event(event: Event) -> bytes:
     if not _arrived_as_cloud_event(event, attributes):
         attributes = _generated(event, attributes, is_json_data=is_json_data)
     attributes["type"] = _as_attribute(event.type)
+    if event.erased:
+        attributes["erased"] = True
     head = json.dumps(attributes, separators=(",", ":"), ensure_ascii=False).encode()
-    if not has_data and event.data == b"null":
+    if event.erased or (not has_data and event.data == b"null"):
         return head
     if is_json_data:
         return b'%b,"data":%b}' % (head[:-1], event.data)

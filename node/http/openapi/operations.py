@@ -44,6 +44,7 @@ from allsource.storage.model.errors import (
     MarkRefused,
     NotFound,
     OutcomeUnknown,
+    StreamDeleted,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -98,7 +99,7 @@ STREAMS = {
             201: Answer(_COMMITTED, shapes.AppendedToStream, _APPENDED),
             200: Answer(_AGAIN, shapes.AppendedToStream),
         },
-        (*APPENDS, *WITH_BODY, WrongExpectedVersion, EventIdConflict, OutcomeUnknown),
+        (*APPENDS, *WITH_BODY, WrongExpectedVersion, StreamDeleted, EventIdConflict, OutcomeUnknown),
         (OWN_STREAM, ID._replace(schema=OWN_STREAM.schema), EXPECTED_VERSION, *TIMEOUTS),
         json_bodies.AppendToStream,
         {
@@ -137,6 +138,7 @@ STREAMS = {
             WrongExpectedVersion,
             WrongExpectedTag,
             MarkRefused,
+            StreamDeleted,
             EventIdConflict,
             OutcomeUnknown,
         ),
@@ -171,6 +173,7 @@ STREAMS = {
                 {
                     "stream": "order-1",
                     "partition": 15,
+                    "first_version": 1,
                     "current_version": 1,
                     "next_from": None,
                     "events": [_PLACED],
@@ -178,7 +181,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        (*NEEDS_LEADER, NotFound, HistoryChanged),
+        (*NEEDS_LEADER, NotFound, StreamDeleted, HistoryChanged),
         (
             STREAM,
             ID,
@@ -203,13 +206,14 @@ STREAMS = {
                 {
                     "stream": "order-1",
                     "partition": 15,
+                    "first_version": 1,
                     "current_version": 1,
                     "created_at": _TIME,
                     "updated_at": _TIME,
                 },
             )
         },
-        (*NEEDS_LEADER, NotFound, HistoryChanged),
+        (*NEEDS_LEADER, NotFound, StreamDeleted, HistoryChanged),
         (STREAM, ID, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/streams": Operation(
@@ -225,6 +229,7 @@ STREAMS = {
                         {
                             "stream": "order-1",
                             "partition": 15,
+                            "first_version": 1,
                             "current_version": 1,
                             "created_at": _TIME,
                             "updated_at": _TIME,

@@ -25,8 +25,10 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Request,
 )
+from allsource.storage.model.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
 from tests.node.users import grant
@@ -45,13 +47,15 @@ USERS = {
     "importer": [grant("read", "append", **ORDERS), grant("consume", groups="import:*")],
     "operator": [grant("ops")],
     "administrator": [grant("admin")],
+    "deleter": [grant("delete")],
+    "order-deleter": [grant("read", **ORDERS), grant("delete", streams="order-*")],
 }
 """Each role, granted on all names and on some names."""
 
 NOBODY: frozenset[str] = frozenset()
 EVERYBODY = frozenset(USERS)
 READ_ALL = frozenset({"reader"})
-READ_ORDERS = READ_ALL | {"order-reader", "importer"}
+READ_ORDERS = READ_ALL | {"order-reader", "importer", "order-deleter"}
 APPEND_ALL = frozenset({"writer"})
 APPEND_ORDERS = APPEND_ALL | {"order-writer", "worker", "importer"}
 CONSUME_ALL = frozenset({"consumer"})
@@ -59,6 +63,8 @@ CONSUME_BILLING = CONSUME_ALL | {"biller", "worker"}
 SOME_CONSUME = CONSUME_BILLING | {"importer"}
 OPS = frozenset({"operator"})
 ADMIN = frozenset({"administrator"})
+DELETE_ALL = frozenset({"deleter"})
+DELETE_ORDERS = DELETE_ALL | {"order-deleter"}
 
 CHUNKS = pack_events([NewEvent.json("T", 1)])
 
@@ -66,6 +72,12 @@ CHUNKS = pack_events([NewEvent.json("T", 1)])
 def append(*streams: str, marks: str = "", partition: int = -1) -> AppendRequest:
     parts = tuple(AppendPart(stream, -1, CHUNKS) for stream in streams)
     return AppendRequest(parts, marks=tuple(Mark(one, 1, 1) for one in marks.split()), partition=partition)
+
+
+def removal(command: Deletion, before: str = "", marks: str = "") -> AppendRequest:
+    """A deletion, optionally combined with an append to the stream `before` and with marks."""
+    other = append(*before.split(), marks=marks)
+    return other._replace(parts=other.parts + deletion_request(command, bytes(range(16)), 32).parts)
 
 
 class Row(NamedTuple):
@@ -95,6 +107,16 @@ REQUESTS = [
     Row(append("$cluster"), NOBODY),
     Row(append("$audit"), NOBODY),
     Row(append("$order-1"), NOBODY),
+    Row(append("$deletions/0-1"), NOBODY),
+    Row(removal(deletion("order-1")), DELETE_ORDERS),
+    Row(removal(truncation("order-{invoice-7}", 2)), DELETE_ORDERS),
+    Row(removal(erasure("invoice-{order-7}")), DELETE_ALL),
+    Row(removal(deletion("$order-1")), NOBODY),
+    Row(removal(Deletion("delete", "$group/billing")), NOBODY),
+    Row(removal(deletion("order-1"), before="order-1"), NOBODY),
+    Row(removal(deletion("order-1"), marks="billing"), NOBODY),
+    Row(PassOn(removal(deletion("invoice-1"))), DELETE_ALL),
+    Row(OnBehalf("deleter", removal(deletion("invoice-1"))), DELETE_ALL),
     Row(ReadStream("order-1"), READ_ORDERS),
     Row(ReadStream("order-1", local=True, waits=True), READ_ORDERS),
     Row(ReadStream("order-1", limit=0), READ_ORDERS),
@@ -166,6 +188,16 @@ ROUTES = [
     Route("POST /v1/append", "/v1/append", APPEND_ORDERS, _several("order-{order-7}")),
     Route("POST /v1/append", "/v1/append", APPEND_ALL, _several("order-{order-7}", "x-{order-7}")),
     Route("POST /v1/append", "/v1/append", frozenset({"worker"}), _several("order-2", marks="billing")),
+    Route("DELETE /v1/streams/{stream}", "/v1/streams/order-8", DELETE_ORDERS),
+    Route("DELETE /v1/streams/{stream}", "/v1/streams/-?id=invoice-8&forever=true", DELETE_ALL),
+    Route(
+        "POST /v1/streams/{stream}/truncate", "/v1/streams/order-8/truncate", DELETE_ORDERS, {"before": 1}
+    ),
+    Route(
+        "POST /v1/streams/{stream}/truncate", "/v1/streams/invoice-8/truncate", DELETE_ALL, {"before": 1}
+    ),
+    Route("POST /v1/streams/{stream}/erase", "/v1/streams/order-8/erase", DELETE_ORDERS, {}),
+    Route("POST /v1/streams/{stream}/erase", "/v1/streams/invoice-8/erase", DELETE_ALL, {}),
     Route("GET /v1/streams/{stream}/events", "/v1/streams/order-1/events", READ_ORDERS),
     Route("GET /v1/streams/{stream}/events", "/v1/streams/invoice-1/events", READ_ALL),
     Route("GET /v1/streams/{stream}/events", "/v1/streams/%24group%2Fother/events", CONSUME_ALL | OPS),

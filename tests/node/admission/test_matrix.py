@@ -65,6 +65,7 @@ class Connection:
     """The parts of a client connection that `NativeHandler` needs."""
 
     closing = False
+    origin = ""
 
     def __init__(self, user: str) -> None:
         self.user = user

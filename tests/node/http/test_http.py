@@ -284,6 +284,7 @@ async def test_stream_metadata(http: TestClient[Any, Any], service: ToyService) 
     assert body == {
         "stream": "s",
         "partition": partition_of("s"),
+        "first_version": 1,
         "current_version": 3,
         "created_at": "2023-11-14T22:13:20.000000Z",
         "updated_at": "2023-11-14T22:13:20.000001Z",

@@ -43,8 +43,10 @@ UNTOLD = re.compile(
     "|has at most (128|255) bytes"
     "|'expected_version' in the URL is for CloudEvents"
     "|'id' needs - in the path|a URL's path cannot carry"
+    "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
-    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.cut"  # for JSON Schema, 1.0 is an integer
+    # For JSON Schema, 1.0 is an integer.
+    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|versions)"
 )
 """Reasons for rejecting a request that the schemas allow."""
 ANYTHING = re.compile("")
