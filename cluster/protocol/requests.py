@@ -75,6 +75,11 @@ class ReadPartition(NamedTuple):
     waits: bool = False
 
 
+WITH_NOTICES = "$WithNotices"
+"""Among a `ReadPartition`'s `not_types`, it also selects the deletion records of the streams with its
+`prefix`. It is no field, because a node of 103af6a rejects a request with further fields."""
+
+
 class ReadTag(NamedTuple):
     """Read the committed events of all streams with a `{tag}`, by tag number.
 
@@ -232,7 +237,7 @@ _NO_EVENTS = Chunk(0, 1, PLAIN, b"\x90")
 
 def deletion_summary(deleted: int, first_version: int = 1) -> Run:
     """The run without events that ends a page which deletions affect. It holds the number of `deleted`
-    events that the page passed over, and the stream's first version. Clients of 103af6a ignore it."""
+    events that the page passed over, and the stream's first version. Clients of 103af6a reject it."""
     return Run("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from allsource.cluster.protocol.requests import (
+    TYPES_MAX,
+    WITH_NOTICES,
     PartitionPage,
     ReadPartition,
     ReadStream,
@@ -50,6 +52,8 @@ def read_of(
         return ReadTag(
             track.name, first, limit, types=types, not_types=not_types, local=True, token=token, waits=waits
         )
+    if selection.notices and not selection.matches_all:
+        not_types = (*not_types[: TYPES_MAX - 1], WITH_NOTICES)  # `span_of` applies the whole filter
     return ReadPartition(
         track.partition,
         first,
@@ -68,6 +72,19 @@ def newest_of(page: Page) -> int:
     if isinstance(page, StreamPage):
         return page.current_version
     return page.last_number if isinstance(page, TagPage) else page.last_position
+
+
+def deleted_at(missing: NotFound) -> int:
+    """The last version of a stream that was not found; 0 if it never had events."""
+    version: int = missing.details.get("deleted_at", 0)
+    return version
+
+
+def span_of_missing(missing: NotFound, first: int) -> Span:
+    """The span from `first` on of a stream that was not found: all its events are deleted."""
+    newest = deleted_at(missing)
+    following = max(first, newest + 1)
+    return Span(first, following, newest, [], following - first)
 
 
 def span_of(page: Page, events: list[Event], first: int, selection: Selection) -> Span:

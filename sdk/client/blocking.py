@@ -29,7 +29,7 @@ from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.subscriptions.subscription import Start
+from allsource.storage.subscriptions.subscription import OnDeleted, Start
 
 _T = TypeVar("_T")
 _H = TypeVar("_H", bound=Callable[..., Any])
@@ -451,6 +451,8 @@ class BlockingClient:
         not_types: Iterable[str] = (),
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> BlockingSubscription:
         """See `Client.subscribe`; used with `with` and `for`."""
         return BlockingSubscription(
@@ -464,6 +466,8 @@ class BlockingClient:
                 not_types=not_types,
                 after=after,
                 start=start,
+                on_deleted=on_deleted,
+                notices=notices,
             ),
         )
 
@@ -480,6 +484,8 @@ class BlockingClient:
         retry: Backoff = DEFAULT_BACKOFF,
         poison: Poison = "stop",
         table: Table | None = None,
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> Callable[[_H], BlockingConsumer[_H]]:
         """See `Client.consumer`. The handler is a plain function that runs in threads, for several
         partitions at once. A `table` requires the asynchronous client."""
@@ -498,6 +504,8 @@ class BlockingClient:
             retry=retry,
             poison=poison,
             table=table,
+            on_deleted=on_deleted,
+            notices=notices,
         )
         return lambda handler: BlockingConsumer(self._thread, make(in_a_thread(handler)), handler)
 

@@ -54,6 +54,7 @@ from allsource.cluster.protocol.requests import (
     ReadRequest,
     ReadStats,
     ReadStream,
+    ReadTag,
     Request,
 )
 from allsource.config import compat
@@ -69,7 +70,7 @@ from allsource.storage.model.partition import partition_of, partition_of_tag, pa
 from allsource.storage.model.subscriptions import selection_of
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
-from allsource.storage.subscriptions.subscription import Start, Subscription
+from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
 PAGE_EVENTS = 1000
 """The page size of the iterators."""
@@ -427,7 +428,8 @@ class Client:
         token: str = "",
         page: int = PAGE_EVENTS,
     ) -> AsyncGenerator[Event, None]:
-        """Iterate over every event of a stream. The next page is prefetched."""
+        """Iterate over every event of a stream. The next page is prefetched. Raises `EventsDeleted` if
+        events are deleted before the iteration reaches them."""
         first = arguments.stream_read(
             stream,
             from_version,
@@ -477,8 +479,8 @@ class Client:
             consistency=consistency,
             token=token,
         )
-        call = await self._start_partition(request, arguments.timeout(timeout_s, self._timeout_s))
-        return unpacking.partition_events(await call.future, call)
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        return await paging.next_events(request, self._start_partition, unpacking.partition_events, wait_s)
 
     async def read_tag(
         self,
@@ -509,9 +511,8 @@ class Client:
             consistency=consistency,
             token=token,
         )
-        partition = partition_of_tag(tag, self._open_dispatcher().map.partitions)
-        call = await self._start_read(request, partition, arguments.timeout(timeout_s, self._timeout_s))
-        return unpacking.tag_events(await call.future, call)
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        return await paging.next_events(request, self._start_tag, unpacking.tag_events, wait_s)
 
     async def read_mark(
         self,
@@ -628,6 +629,8 @@ class Client:
         not_types: Iterable[str] = (),
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> Subscription:
         """Subscribe to stored events from a starting point, and then to new events as they commit::
 
@@ -639,9 +642,16 @@ class Client:
         `Batch.cursor`), or at `start`: `"beginning"`, `"end"` or a `datetime`. The events of a partition,
         and so of a stream, arrive in order. Any replica can serve them, so the subscription survives a node
         failure.
+
+        Deleted events are passed over and counted (`Batch.deleted`), or raise `EventsDeleted` with
+        `on_deleted="raise"`. With `notices`, each truncation, deletion and erasure of a selected stream
+        arrives as an event that `Notice.of` decodes.
         """
-        selection = selection_of(stream, tag, partition, prefix, types, not_types, types_max=None)
-        return Subscription(self._feed.among(selection.prefix), selection, after=after, start=start)
+        selection = selection_of(
+            stream, tag, partition, prefix, types, not_types, types_max=None, notices=notices
+        )
+        feed = self._feed.among(selection.prefix)
+        return Subscription(feed, selection, after=after, start=start, on_deleted=on_deleted)
 
     # -- consumer groups
 
@@ -658,6 +668,8 @@ class Client:
         retry: Backoff = DEFAULT_BACKOFF,
         poison: Poison = "stop",
         table: Table | None = None,
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
@@ -672,19 +684,20 @@ class Client:
         many events of one partition. `retry`: how a failing handler is retried. `poison`: what happens
         after the last attempt; `"stop"` raises `HandlerFailed`, and `"park"` parks the event and the later
         events of its stream. `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your
-        database.
+        database. `on_deleted`, `notices`: as in `subscribe`.
 
         Without a `table`, an event may be handled again after a member dies or loses its partition.
         """
         options = Options(
             group,
-            selection_of(None, None, None, prefix, types, not_types, types_max=None),
+            selection_of(None, None, None, prefix, types, not_types, types_max=None, notices=notices),
             start,
             concurrency,
             batch,
             retry,
             poison,
             table,
+            on_deleted,
         ).check()
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
         return lambda handler: Consumer(access, options, handler)
@@ -728,6 +741,10 @@ class Client:
 
     async def _start_stream(self, request: ReadStream, wait_s: float) -> Call:
         partition = partition_of(request.stream, self._open_dispatcher().map.partitions)
+        return await self._start_read(request, partition, wait_s)
+
+    async def _start_tag(self, request: ReadTag, wait_s: float) -> Call:
+        partition = partition_of_tag(request.tag, self._open_dispatcher().map.partitions)
         return await self._start_read(request, partition, wait_s)
 
     async def _start_partition(self, request: ReadPartition, wait_s: float) -> Call:

@@ -6,14 +6,23 @@ node fails, the same read goes to another one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Protocol
 
 from allsource.client.dispatch import Dispatcher
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.unpacking import events_of
-from allsource.cluster.protocol.subscriptions import Page, history_token, lineage_from, read_of, span_of
+from allsource.cluster.protocol.requests import WITH_NOTICES
+from allsource.cluster.protocol.subscriptions import (
+    Page,
+    deleted_at,
+    history_token,
+    lineage_from,
+    read_of,
+    span_of,
+    span_of_missing,
+)
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
@@ -42,6 +51,7 @@ class Reader(Protocol):
         from_position: int = 1,
         limit: int = 1000,
         prefix: str = "",
+        not_types: Iterable[str] = (),
         token: str = "",
     ) -> PartitionEvents: ...
 
@@ -83,8 +93,8 @@ class ClientFeed:
         call = self._dispatcher().watch(read, track.partition, WAIT_S, is_live=is_live)
         try:
             page: Page = await call.future
-        except NotFound:
-            return Span(first, first, 0, [])
+        except NotFound as missing:
+            return span_of_missing(missing, first)
         finally:
             call.future.cancel()  # the caller is gone, so do not retry at another node
         span = span_of(page, events_of(page, call), first, selection)
@@ -107,20 +117,26 @@ class ClientFeed:
         return events[0].timestamp_us if events else NUMBER_MAX
 
     async def _look(self, track: Track, number: int, token: str = "") -> tuple[int, list[Event]]:
-        """The number of the track's newest event, and the event with this number."""
+        """The number of the track's newest event, and the first event from this number on that is not
+        deleted. Deletion records count: the events that they deleted are older."""
         reader = self._reader
         if track.kind == "stream":
             try:
                 stream = await reader.read_stream(track.name, from_version=number, limit=1, token=token)
-            except NotFound:
-                return 0, []
+            except NotFound as missing:
+                return deleted_at(missing), []
             return stream.current_version, stream.events
         if track.kind == "tag":
             tag = await reader.read_tag(track.name, from_number=number, limit=1, token=token)
             return tag.last_number, tag.events
         while True:
             partition = await reader.read_partition(
-                track.partition, from_position=number, limit=1, prefix=self._prefix, token=token
+                track.partition,
+                from_position=number,
+                limit=1,
+                prefix=self._prefix,
+                not_types=(WITH_NOTICES,),
+                token=token,
             )
             if partition.events or not number < partition.next_from <= partition.last_position:
                 return partition.last_position, partition.events

@@ -3,23 +3,32 @@
 The next page is requested before the current one is yielded, and a scan reads several partitions at once. A
 read stops at the end that its first page reported, whatever is appended meanwhile. A page that does not
 advance also stops it, because it would be requested forever.
+
+A stream's iteration never leaves a hole: it raises `EventsDeleted` if events are deleted ahead of it.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
-from typing import NamedTuple
+from dataclasses import replace
+from typing import Any, NamedTuple, TypeVar
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
+from allsource.client.pages import PartitionEvents, TagEvents
 from allsource.client.unpacking import checked, stream_events, wanted_of
-from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, ReadStream
+from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, ReadStream, ReadTag, read_from
+from allsource.cluster.protocol.subscriptions import deleted_at
+from allsource.storage.model.errors import EventsDeleted, NotFound
 from allsource.storage.model.events import Event
 
 PAGES_AHEAD = 16
 """Partitions that a scan reads at the same time."""
+
+_Events = TypeVar("_Events", PartitionEvents, TagEvents)
 
 
 class FetchedPage(NamedTuple):
@@ -43,12 +52,19 @@ async def whole_stream(
 ) -> AsyncGenerator[Event, None]:
     """Every event of a stream from the first page on; `start` sends a read."""
     ahead = deque([await start(first)])
-    end = 0
+    end = begin = 0
     try:
         while ahead:
             call = ahead.popleft()
-            found = stream_events(await call.future, call)
-            end = end or found.current_version
+            try:
+                found = stream_events(await call.future, call)
+            except NotFound as missing:
+                if end and deleted_at(missing):
+                    _check_not_deleted(first, begin, end, deleted_at(missing) + 1)
+                raise
+            if end and first.forward:
+                _check_not_deleted(first, begin, end, found.first_version)
+            end, begin = end or found.current_version, begin or found.first_version
             if found.next_from and (found.next_from <= end or not first.forward):
                 last = found.events[-1].version if found.events else first.from_version
                 if last:
@@ -57,8 +73,53 @@ async def whole_stream(
                 ahead.append(await start(first))
             for event in found.events:
                 yield event
+            if not ahead and not first.forward:
+                _check_not_deleted(first, begin, end, found.first_version)
     finally:
         abandon(ahead)
+
+
+def _check_not_deleted(read: ReadStream, begin: int, end: int, first_version: int) -> None:
+    """Raise `EventsDeleted` if a stream that now begins at `first_version` has lost events that `read` or
+    later pages would have returned. The iteration began with the versions from `begin` to `end`."""
+    low, high = (read.from_version, end) if read.forward else (begin, read.from_version)
+    if (count := min(high + 1, first_version) - low) > 0:
+        raise EventsDeleted(
+            f"{count} event(s) of stream {read.stream!r} from version {low} on were deleted while it was"
+            " being read; read it again",
+            stream=read.stream,
+            count=count,
+            first_version=first_version,
+        )
+
+
+async def next_events(
+    read: ReadPartition | ReadTag,
+    start: Callable[[Any, float], Awaitable[Call]],
+    unpack: Callable[[Any, Call], _Events],
+    wait_s: float,
+) -> _Events:
+    """One page of a partition or tag. Without a filter, the read continues past pages that deletions have
+    left empty, because callers take an empty page for the end."""
+    deadline, deleted = asyncio.get_running_loop().time() + wait_s, 0
+    while True:
+        call = await start(read, wait_s)
+        page = await call.future
+        found = unpack(page, call)
+        deleted += found.deleted
+        is_last = not found.next_from or (
+            isinstance(page, PartitionPage) and page.next_from > page.last_position
+        )
+        if found.events or not page.runs or is_last or _is_filtered(read):
+            return found if deleted == found.deleted else replace(found, deleted=deleted)
+        if position := read[1]:
+            check_advance(*((position, found.next_from) if read.forward else (found.next_from, position)))
+        read = read_from(read, found.next_from)  # type: ignore[assignment]  # it keeps the kind of read
+        wait_s = max(0.0, deadline - asyncio.get_running_loop().time())
+
+
+def _is_filtered(read: ReadPartition | ReadTag) -> bool:
+    return bool(read.types or read.not_types or (isinstance(read, ReadPartition) and read.prefix))
 
 
 async def scan(

@@ -14,17 +14,21 @@ from allsource.client.errors import UnreadableAnswer
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
+    WITH_NOTICES,
     PageRead,
     PartitionPage,
+    ReadPartition,
     Run,
     StreamPage,
     TagPage,
+    deletion_summary,
     of_types,
 )
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
+from allsource.storage.model.partition import DELETIONS, OWN
 
 PAGE_RAW_MAX = 64 << 20
 """The maximum unpacked size of a page. It equals the client's frame limit, and nodes apply the same
@@ -33,24 +37,40 @@ bound."""
 
 def stream_events(page: StreamPage, call: Call) -> StreamEvents:
     """A page of a stream, unpacked."""
-    return StreamEvents(info_of(page), wanted_of(page, call), page.next_from)
+    return StreamEvents(info_of(page), wanted_of(page, call), page.next_from, deleted=page.deleted)
 
 
 def partition_events(page: PartitionPage, call: Call) -> PartitionEvents:
     """A page of a partition, unpacked."""
-    return PartitionEvents(page.partition, wanted_of(page, call), page.last_position, page.next_from)
+    events = wanted_of(page, call)
+    return PartitionEvents(page.partition, events, page.last_position, page.next_from, deleted=page.deleted)
 
 
 def tag_events(page: TagPage, call: Call) -> TagEvents:
     """A page of a tag, unpacked."""
-    return TagEvents(page.tag, page.partition, wanted_of(page, call), page.last_number, page.next_from)
+    events = wanted_of(page, call)
+    return TagEvents(
+        page.tag, page.partition, events, page.last_number, page.next_from, deleted=page.deleted
+    )
 
 
 def wanted_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Event]:
     """The events of a page that the call asked for, in reading order; raises `UnreadableAnswer`."""
     asked = call.request
     assert isinstance(asked, PageRead)
+    if isinstance(page, PartitionPage):
+        page = _without_records(page, call)
     return of_types(events_of(page, call), asked.types, asked.not_types)
+
+
+def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
+    """The page without its deletion records, unless the call asked for them or for system streams."""
+    asked = call.request
+    assert isinstance(asked, ReadPartition)
+    if asked.prefix[:1] == OWN or WITH_NOTICES in asked.not_types:
+        return page
+    runs = [run for run in page.runs if not run.stream.startswith(DELETIONS)]
+    return page if len(runs) == len(page.runs) else page._replace(runs=tuple(runs))
 
 
 def info_of(page: StreamPage) -> StreamInfo:
@@ -69,17 +89,17 @@ def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Ev
 
 
 def checked(page: PartitionPage, call: Call) -> PartitionPage:
-    """Return the page if it is safe to unpack. Raises `UnreadableAnswer`."""
+    """Return the page without its deletion records, if it is safe to unpack. Raises `UnreadableAnswer`."""
     try:
         _check_runs(page.runs)
     except Corrupt as error:
         raise _unreadable(error, call) from error
-    return page
+    return _without_records(page, call)
 
 
 def _check_runs(runs: Sequence[Run]) -> None:
     raw = 0
-    if runs and not runs[-1].chunk.count and not runs[-1].take:  # a `deletion_summary`
+    if runs and not runs[-1].take and runs[-1] == deletion_summary(runs[-1].skip, runs[-1].first_version):
         runs = runs[:-1]
     for run in runs:
         skip, take, chunk = run.skip, run.take, run.chunk

@@ -95,7 +95,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.forever:
             raise StreamDeleted(stream)
         if version <= self.deleted_at:
-            raise NotFound(f"no stream {stream!r}: it was deleted", stream=stream)
+            raise NotFound(f"no stream {stream!r}: it was deleted", stream=stream, deleted_at=version)
 
     def blanks(self, first: int, last: int) -> bool:
         """Whether any version from `first` to `last` is deleted or erased."""

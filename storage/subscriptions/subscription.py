@@ -164,6 +164,8 @@ class Subscription:
         self._page = page
         self._start = start
         self._raises_on_deleted = on_deleted == "raise"
+        self.separates_deleted = self._raises_on_deleted
+        """Set it before opening to get spans that have either events or deleted events."""
         self._reported: Span | None = None
         """The span for which `EventsDeleted` was raised last."""
         self.deleted = 0
@@ -371,7 +373,7 @@ class Subscription:
 
     def _deliverable(self, track: Track, span: Span) -> list[Span]:
         """A checked span as the subscriber gets it."""
-        pieces = span.split_at_deleted(track, self._selection) if self._raises_on_deleted else [span]
+        pieces = span.split_at_deleted(track, self._selection) if self.separates_deleted else [span]
         if not self._selection.hides_records:
             return pieces
         count = self._partition_count
@@ -434,6 +436,7 @@ def _events_deleted(track: Track, span: Span, after: str) -> EventsDeleted:
         ' on_deleted="skip"',
         count=span.deleted,
         partition=track.partition,
+        last=span.next - 1,
         cursor=after,
     )
 

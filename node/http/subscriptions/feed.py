@@ -15,11 +15,13 @@ from typing import Protocol
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, Request, Result
 from allsource.cluster.protocol.subscriptions import (
     Page,
+    deleted_at,
     history_token,
     lineage_from,
     newest_of,
     read_of,
     span_of,
+    span_of_missing,
 )
 from allsource.node.http.admission import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
@@ -109,8 +111,8 @@ class ServiceFeed:
         place = track, first
         try:
             page = await self._ask(asked, WAIT_MS, place)
-        except NotFound:
-            return Span(first, first, 0, [])
+        except NotFound as missing:
+            return span_of_missing(missing, first)
         if page is None:
             async with self._turn:  # many tracks may have events: read one page at a time
                 while page is None:
@@ -154,8 +156,8 @@ class ServiceFeed:
     async def newest(self, track: Track) -> int:
         try:
             return newest_of(await self._look(track, NUMBER_MAX))
-        except NotFound:
-            return 0
+        except NotFound as missing:
+            return deleted_at(missing)
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
         return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
@@ -164,8 +166,11 @@ class ServiceFeed:
         """The time of the event at `number`. If the user may not see the partition's other streams, the
         time of the first event from there on that has the prefix."""
         while True:
-            page = await self._look(track, number)
-            if page.runs:
+            try:
+                page = await self._look(track, number)
+            except NotFound:
+                return NUMBER_MAX
+            if page.runs and page.runs[0].take:
                 return page.runs[0].timestamp_us
             if not number < page.next_from <= newest_of(page):
                 return NUMBER_MAX
@@ -175,7 +180,7 @@ class ServiceFeed:
         """The event of this number, or the next one that the user may see."""
         asked = read_of(track, number, Selection(), 1)
         if not self._user_admission.allows(asked):
-            asked = read_of(track, number, Selection(prefix=self._prefix), 1)
+            asked = read_of(track, number, Selection(prefix=self._prefix, notices=True), 1)
         page = await self._ask(asked._replace(local=False, token=token, waits=False), FIND_MS)
         assert isinstance(page, Page)
         return page

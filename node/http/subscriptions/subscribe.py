@@ -71,6 +71,8 @@ class Subscriptions:
             "from",
             "after",
             "grant",
+            "on_deleted",
+            "notices",
             repeated=["type", "not_type"],
         )
         context, caller = connection_context_of(request), caller_of(request)
@@ -86,7 +88,9 @@ class Subscriptions:
             after=after,
             start="beginning" if after else _start_in(query),
             page=PAGE_EVENTS,
+            on_deleted="skip" if query.choice("on_deleted", "skip", "raise") else "raise",
         )
+        events.separates_deleted = True  # so that each `deleted` message has a cursor of its own
         transport = _transport_for(request, query)
         try:
             async with events:  # an invalid request gets a normal error response
@@ -180,6 +184,9 @@ async def _send_all(
             continue
         feed.sent(track, span.first)
         events.passed(track, span.next)
+        if span.deleted:
+            said = {"count": span.deleted, "partition": track.partition}
+            await transport.send("deleted", events.cursor, said)
         if events.is_caught_up and not was_caught_up:
             await transport.send("caught-up", events.cursor)
         was_caught_up = events.is_caught_up
@@ -234,6 +241,7 @@ def _selection_in(query: Query) -> Selection:
         query.optional("prefix"),
         query.types("type"),
         query.types("not_type"),
+        notices=not query.choice("notices", "false", "true"),
     )
 
 

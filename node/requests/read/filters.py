@@ -8,13 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.storage.model.entry import Part
+from allsource.cluster.protocol.requests import WITH_NOTICES
+from allsource.storage.model.deletions import record_in
+from allsource.storage.model.entry import Entry, Part, PlacedPart
+from allsource.storage.model.partition import DELETIONS
 
 
 class Filter:
     """A filter by event type and stream prefix. Without arguments, it matches everything."""
 
-    __slots__ = ("_not_types", "_prefix", "_types", "matches_all")
+    __slots__ = ("_not_types", "_notices", "_prefix", "_types", "matches_all")
 
     def __init__(
         self, types: Collection[str] = (), not_types: Collection[str] = (), prefix: str = ""
@@ -22,6 +25,7 @@ class Filter:
         self._types = frozenset(types)
         self._not_types = frozenset(not_types)
         self._prefix = prefix
+        self._notices = WITH_NOTICES in self._not_types
         self.matches_all = not (types or not_types or prefix)
 
     def wants(self, part: Part) -> bool:
@@ -33,6 +37,21 @@ class Filter:
             and (not self._types or not self._types.isdisjoint(part.types))
             and (not self._not_types or not self._not_types.issuperset(part.types))
         )
+
+    def wants_notice(self, entry: Entry, placed: PlacedPart) -> bool:
+        """Whether the read asks for notices, and this part is the deletion record of a stream with the
+        prefix. Raises `Corrupt`."""
+        return self._notices and subject_of(entry, placed, self._prefix) != ""
+
+
+def subject_of(entry: Entry, placed: PlacedPart, prefix: str = "") -> str:
+    """The stream that a deletion record concerns, if it has the prefix. Empty for any other part. Raises
+    `Corrupt`."""
+    part = placed.part
+    if not part.chunks or not part.stream.startswith(DELETIONS):
+        return ""
+    stream = record_in(entry.chunk(part.chunks[0], placed.at))[0].stream
+    return stream if stream.startswith(prefix) else ""
 
 
 EVERYTHING = Filter()

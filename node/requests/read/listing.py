@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from allsource.cluster.protocol.listing import limit_of, rows_of
 from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPage, StreamsPage
 from allsource.node.requests.read.committed import info_of
 from allsource.node.requests.read.runs import Slices
@@ -37,9 +38,9 @@ class Listing:
     def streams(self, request: ListStreams, bound: int) -> StreamsPage:
         """A page of streams, ordered by name."""
         found, next_after = self._page(
-            request.partition, request.prefix, request.after, request.limit, bound
+            request.partition, request.prefix, request.after, limit_of(request), bound
         )
-        return StreamsPage(request.partition, tuple(found), next_after)
+        return StreamsPage(request.partition, rows_of(request, found), next_after)
 
     def stats(self, request: ReadStats, bound: int) -> StatsPage:
         """Statistics over one page of streams."""

@@ -21,10 +21,11 @@ from typing import Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
 from allsource.node.requests.context import RequestContext, Source
+from allsource.node.requests.read.filters import subject_of
 from allsource.node.requests.read.waiter_limit import WaiterLimit
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import DELETIONS, tag_of
 
 WATCHERS_MAX = 50_000
 """The most long polls on a node. It is below the limit on requests in flight, to leave capacity for
@@ -150,11 +151,10 @@ class LongPolls:
         woken = list(watched.by_interest)
         if commit - first < _ENTRIES_LOOKED_AT:
             try:
-                entries = self._pages.committed(partition, first, commit)
+                woken = _touched(watched.by_interest, self._pages.committed(partition, first, commit))
             except Corrupt as error:  # the core drops the partition, and `damaged` is called
                 self._core.quarantine(partition, error)
                 return
-            woken = _touched(watched.by_interest, entries)
         for interest in woken:
             for context in list(watched.by_interest.get(interest, ())):
                 if self._remove_waiter(context):
@@ -271,11 +271,16 @@ def _interest_of(context: RequestContext) -> Interest:
 
 
 def _touched(interests: Container[Interest], entries: Iterable[Entry]) -> list[Interest]:
-    """The interests that these entries have events for."""
+    """The interests that these entries have events for, or whose stream they delete from. Raises
+    `Corrupt`."""
     found: dict[Interest, None] = {}
     for entry in entries:
         for part in entry.parts:
             for interest in ((_STREAM, part.stream), (_TAG, tag_of(part.stream)), (_PARTITION, "")):
                 if interest in interests:
                     found[interest] = None
+            if part.stream.startswith(DELETIONS):  # a tombstone ends a subscription to the stream
+                for placed in entry.placed():
+                    if (interest := (_STREAM, subject_of(entry, placed))) in interests:
+                        found[interest] = None
     return list(found)

@@ -114,6 +114,7 @@ class RunsOfPage:
         "_fetched",
         "_fetched_bytes",
         "_partition",
+        "_wanted",
         "_work_left",
         "deleted",
         "has_holes",
@@ -143,6 +144,7 @@ class RunsOfPage:
         self._events_left = min(limit, limits.read_events_max)
         self._bytes_left = limits.read_bytes_max
         self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
+        self._wanted = wanted
         self.wants = wanted.wants
         """Whether a part passes the page's filter."""
         self.matches_all = wanted.matches_all
@@ -169,9 +171,13 @@ class RunsOfPage:
             self.runs.append(deletion_summary(self.deleted, first_version))
         return tuple(self.runs)
 
-    def covers(self, part: Part) -> bool:
-        """Like `wants`. A filler counts too, because it is unknown what it held."""
-        return self.wants(part) or is_filler(part)
+    def covers(self, entry: Entry, placed: PlacedPart) -> bool:
+        """Like `wants`, with the notices that were asked for. A filler counts too, because it is unknown
+        what it held."""
+        part = placed.part
+        return self.wants(part) or (
+            self.has_holes and (is_filler(part) or self._wanted.wants_notice(entry, placed))
+        )
 
     def looked_at(self, entry: Entry) -> None:
         """Charge the page for an entry that the caller fetched."""

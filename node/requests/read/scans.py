@@ -129,7 +129,7 @@ def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
         end = placed.first_position + placed.part.count
         if end <= position:
             continue
-        if not page.covers(placed.part):
+        if not page.covers(entry, placed):
             position = end
             continue
         position += page.add(entry, placed, position - placed.first_position, placed.part.count - 1)
@@ -147,7 +147,7 @@ def _add_entry_backward(page: RunsOfPage, entry: Entry, position: int) -> int:
         first = placed.first_position
         if first > position:
             continue
-        if not page.covers(placed.part):
+        if not page.covers(entry, placed):
             position = first - 1
             continue
         position -= page.add_backward(entry, placed, position - first)

@@ -12,6 +12,7 @@ partition_worker  handles one partition, from its `claim` to its release
 attempts          retries the handler; progress tracks what is done, and parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
 failures          records why a member stopped
+error_text        removes event data from the errors that a group stores
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 table_schema      creates that table, also while other workers do
 group             inspects and changes a group from outside

@@ -13,6 +13,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.error_text import without_data
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
@@ -95,6 +96,9 @@ class Attempts:
     async def handle(self, events: list[Event]) -> bool:
         """Handle or park events. Returns False if they are left to the next member, possibly after a
         `failure`. Raises `PartitionLost` and `RetryAbandoned`."""
+        if self._parking.by_stream:
+            for stream in {event.stream for event in events if self._parking.holds_up(event)}:
+                await self._parking.next_event_of(stream)  # deleted events do not hold up their stream
         if self.is_careful and events[0].position >= self._claim.suspect:
             self._careful -= 1
             if not self._parking.holds_up(events[0]):
@@ -221,18 +225,23 @@ class Attempts:
             await table.move_past(event)
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
+        stored = repr(error) if isinstance(error, HandlerFailed) else without_data(repr(error), event)
         if self._options.poison == "park":
             if self._table is None or not await self._table.is_handled(event):
-                await self._park(event, repr(error), attempts)
+                await self._park(event, stored, attempts)
             return True
-        self.failure = HandlerFailed(
+        what = (
             f"group {self._options.group!r}: the handler failed {attempts} times at event {event.version} "
-            f"of stream {event.stream!r}: {error!r}",
+            f"of stream {event.stream!r}"
+        )
+        self.failure = HandlerFailed(
+            f"{what}: {error!r}",
             stream=event.stream,
             version=event.version,
             partition=event.partition,
             position=event.position,
         )
+        self.failure.stored_message = f"{what}: {stored}"
         self.failure.__cause__ = error
         self._given_up.set()  # other events in progress still finish
         return False

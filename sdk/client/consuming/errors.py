@@ -14,6 +14,8 @@ class HandlerFailed(AllsourceError):
     """
 
     code = "handler_failed"
+    stored_message = ""
+    """The message without the event's data, if it has any (`error_text`)."""
 
 
 class PartitionLost(AllsourceError):

@@ -41,7 +41,9 @@ class GroupFailure(NamedTuple):
 
 async def record_failure(store: Store, group: str, partition: int, failure: AllsourceError) -> None:
     """Store a failure. If the cluster does not accept it, that is only logged."""
-    event = failure.details if isinstance(failure, HandlerFailed) else {}
+    event, message = {}, failure.message
+    if isinstance(failure, HandlerFailed):
+        event, message = failure.details, failure.stored_message or message
     try:
         async with asyncio.timeout(RECORDING_S):
             mark = await store.read_mark(partition, mark_of_group(group))
@@ -49,7 +51,7 @@ async def record_failure(store: Store, group: str, partition: int, failure: Alls
                 "partition": partition,
                 "position": event.get("position", 0),
                 "stream": event.get("stream", ""),
-                "error": failure.message.removeprefix(f"group {group!r}: ")[:ERROR_CHARACTERS_MAX],
+                "error": message.removeprefix(f"group {group!r}: ")[:ERROR_CHARACTERS_MAX],
                 "generation": mark.generation,
             }
             await store.append(failures_stream(group), NewEvent.json(FAILED, record))

@@ -10,7 +10,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import check_group
 from allsource.storage.model.subscriptions import Selection
-from allsource.storage.subscriptions.subscription import Start, check_start
+from allsource.storage.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
 
 CONCURRENCY_MAX = 10_000
 BATCH_MAX = 10_000
@@ -99,11 +99,13 @@ class Options(NamedTuple):
     retry: Backoff
     poison: Poison
     table: Table | None
+    on_deleted: OnDeleted = "skip"
 
     def check(self) -> Options:
         """Raise `InvalidRequest` unless the options are valid together."""
         check_group(self.group)
         check_start(self.start)
+        check_on_deleted(self.on_deleted)
         whole_number("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
         whole_number("batch", self.batch, 0, BATCH_MAX)
         if self.poison not in ("stop", "park"):

@@ -7,6 +7,8 @@ order, and after the last one, new events of that stream are handled normally ag
 Only links after the newest `DELETED` count. A claim that finds many stale links appends another `DELETED`,
 followed by the live links. So the cost of a claim depends on what is parked now, not on what ever was.
 
+A parked event that was deleted is dropped when a replay or a later event of its stream reaches it.
+
 An event is counted as parked in memory first and stored afterwards. No later event can overtake it in
 between, and a member that dies before the write has not moved the group's mark past it.
 """
@@ -14,18 +16,24 @@ between, and a member that dies before the write has not moved the group's mark 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from allsource.client.consuming.errors import PartitionLost
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Store
+from allsource.client.pages import PartitionEvents
+from allsource.cluster.protocol.requests import WITH_NOTICES
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import MarkRefused, NotFound, TooLarge, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
+from allsource.storage.model.partition import DELETIONS
 
 ERROR_CHARACTERS_MAX = 1000
 CRASHED = "members crashed while they handled it"
@@ -35,6 +43,8 @@ STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
 REWRITE_LINKS_MAX = 1000
 """The rewrite is one append, so it is skipped if there are more live links than this."""
+
+_log = logging.getLogger("allsource.consumer")
 
 
 async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, None]:
@@ -53,7 +63,7 @@ async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, No
 class Parking:
     """The parked events of one partition. `links` is the group's stream for them, and `mark` the claim's
     `parking`. Writes raise `PartitionLost` if another member has claimed the partition since, and
-    `RetryAbandoned` (see `persist`)."""
+    `RetryAbandoned` (see `persist`). `prefix` selects the group's streams."""
 
     def __init__(
         self,
@@ -61,7 +71,12 @@ class Parking:
         links: str,
         mark: Mark,
         given_up: asyncio.Event | None = None,
+        *,
+        partition: int = 0,
+        prefix: str = "",
     ) -> None:
+        self._partition = partition
+        self._prefix = prefix
         self._store = store
         self._given_up = given_up
         self._mark = mark
@@ -158,17 +173,43 @@ class Parking:
         async with self._writing:  # wait until a concurrent park is stored
             return next(iter(self.by_stream.get(stream, ())), 0)
 
+    async def next_event_of(self, stream: str) -> Event | None:
+        """The stream's next event to replay, as it is stored now. Drops the deleted events before it."""
+        while position := await self.next_of(stream):
+            page = await persist(partial(self._read, stream, position), self._given_up)
+            following = page.events[0].position if page.events else page.next_from
+            if page.events and following == position:
+                return page.events[0]
+            deleted = list(takewhile(following.__gt__, self.by_stream.get(stream, ())))
+            if not page.deleted:
+                _log.warning("%s: no event %d in partition %d", self.links, position, self._partition)
+                return None
+            _log.warning("%s: dropping %d deleted event(s) of %r", self.links, len(deleted), stream)
+            for one in deleted:
+                await self.replayed(stream, one)
+        return None
+
+    async def _read(self, stream: str, position: int) -> PartitionEvents:
+        is_notice = stream.startswith(DELETIONS)  # whose stream the user may not be allowed to read
+        return await self._store.read_partition(
+            self._partition,
+            from_position=position,
+            limit=1,
+            prefix=self._prefix if is_notice else stream,
+            not_types=(WITH_NOTICES,) if is_notice else (),
+        )
+
     async def replay_begins(self, event: Event) -> None:
         """Record that a parked event goes to the handler, which may crash this process."""
         await self._write(REPLAY_BEGUN, event.position, {"stream": event.stream})
 
     async def replayed(self, stream: str, position: int) -> None:
-        """Record that a parked event was handled."""
+        """Record that a parked event was handled or dropped."""
         await self._write(REPLAYED, position, {"stream": stream})
-        waiting = self.by_stream[stream]
-        del waiting[position]
+        waiting = self.by_stream.get(stream, {})
+        waiting.pop(position, None)  # it may have been deleted and dropped during its replay
         if not waiting:
-            del self.by_stream[stream]
+            self.by_stream.pop(stream, None)
 
     async def _write(self, kind: str, position: int, facts: dict[str, Any]) -> None:
         """Append a link idempotently."""

@@ -6,7 +6,8 @@ times a second, and at the end, the group's mark moves to the end of the gapless
 The work ends in one of three ways. *Released*: the events in progress finish, the mark moves, and the next
 member may claim the partition. *Lost*: the mark rejects a move because another member has claimed it, and
 the events in progress are cancelled. *Failed*: the handler used up its attempts and the group does not park
-events, so the partition is released and the failure is raised.
+events, or the group has `on_deleted="raise"` and reached deleted events, so the partition is released and
+the failure is raised.
 
 A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
 exist, so it must not move the mark there. The next claim starts from the mark that the recovery has kept.
@@ -36,10 +37,11 @@ from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import HistoryChanged, MarkRefused, Rejected, Unavailable
+from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused, Rejected, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
 from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.snapshots import is_scoped_snapshot
 from allsource.storage.model.subscriptions import Span, Track, write_cursor
@@ -123,7 +125,14 @@ class PartitionWorker:
 
     async def _hold(self) -> None:
         self._claim = await self._claimed()
-        self._parking = Parking(self._store, self._links, self._claim.parking, self._given_up)
+        self._parking = Parking(
+            self._store,
+            self._links,
+            self._claim.parking,
+            self._given_up,
+            partition=self._track.partition,
+            prefix=self._options.selection.prefix,
+        )
         links_read = await persist(self._parking.load, self._given_up)
         self._attempts = Attempts(
             self._options,
@@ -145,14 +154,21 @@ class PartitionWorker:
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
-                with suppress(RetryAbandoned):  # the events in progress still finish
+                missed = None
+                try:  # the events in progress still finish
                     await self._follow(work)
+                except RetryAbandoned:
+                    pass
+                except EventsDeleted as error:
+                    missed = _missed(self._options.group, error)
                 while self._tasks:
                     await asyncio.wait(self._tasks)
                 for task in beside:
                     task.cancel()
             if self._attempts.failure is not None:
                 raise self._attempts.failure
+            if missed is not None:
+                raise missed
         finally:  # also after a failure or cancellation
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
@@ -203,12 +219,19 @@ class PartitionWorker:
             types=selection.types,
             not_types=selection.not_types,
             after=write_cursor({track: self._progress.position + 1}, {track: self._lineage}),
+            on_deleted=self._options.on_deleted,
+            notices=selection.notices,
         )
         events.held_bytes_max //= self._feed.partition_count  # this member may hold every partition
         async with events:
             while (span := await self._next(events)) is not None:
                 self._check_history(events.history_of(track))
                 self._newest = span.newest
+                if span.deleted:
+                    group = self._options.group
+                    _log.info(
+                        "group %s: passing over %d deleted event(s) in %s", group, span.deleted, track
+                    )
                 wanted = [event for event in span.events if not _is_bookkeeping(event)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
                 if not await take(wanted, work):
@@ -264,12 +287,13 @@ class PartitionWorker:
                 return False
             self._progress.begin(event.position)
             await self._attempts.record_first()
-            stream_queue = self._stream_queues.get(event.stream)
+            stream = _subject_of(event)
+            stream_queue = self._stream_queues.get(stream)
             if stream_queue is not None:
                 stream_queue.append(event)
                 continue
-            self._stream_queues[event.stream] = deque([event])
-            self._begin(self._drain(event.stream), work)
+            self._stream_queues[stream] = deque([event])
+            self._begin(self._drain(stream), work)
         return True
 
     def _begin(self, handling: Coroutine[Any, Any, None], work: asyncio.TaskGroup) -> asyncio.Task[None]:
@@ -370,30 +394,35 @@ class PartitionWorker:
     async def _replay(self, stream: str) -> None:
         """Replay a stream's parked events in order, until one fails again."""
         with suppress(RetryAbandoned):
-            while position := await self._parking.next_of(stream):
-                while self._table is not None and self._progress.position < position:
+            while (event := await self._parking.next_event_of(stream)) is not None:
+                if self._table is not None and self._progress.position < event.position:
                     if self._given_up.is_set():  # a table that is before the event would apply it again
                         return
                     await pause(MARK_EVERY_S, self._given_up)
-                page = await persist(
-                    lambda: self._store.read_partition(
-                        self._track.partition,
-                        from_position=position,
-                        limit=1,
-                        prefix=stream,
-                    ),
-                    self._given_up,
-                )
-                if [event.position for event in page.events] != [position]:
-                    _log.warning("group %s: no event %d in %s", self._options.group, position, self._track)
-                    return
-                if not await self._attempts.replay(page.events[0]):
+                elif not await self._attempts.replay(event):
                     return
 
 
 def _is_bookkeeping(event: Event) -> bool:
     """Whether the library wrote this event for itself, so that no handler expects it."""
     return is_group_event(event.stream, event.type) or is_scoped_snapshot(event.stream, event.type)
+
+
+def _subject_of(event: Event) -> str:
+    """The stream in whose order the event is handled. A notice must not overtake the events it removes."""
+    notice = Notice.of(event)
+    return event.stream if notice is None else notice.stream
+
+
+def _missed(group: str, error: EventsDeleted) -> EventsDeleted:
+    partition, count, last = (error.details[key] for key in ("partition", "count", "last"))
+    return EventsDeleted(
+        f"group {group!r}: {count} event(s) of partition {partition} were deleted before the group handled"
+        f' them. To continue, skip to position {last} of that partition, or run with on_deleted="skip"',
+        count=count,
+        partition=partition,
+        last=last,
+    )
 
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:

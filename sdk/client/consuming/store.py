@@ -10,7 +10,7 @@ from allsource.client.pages import PartitionEvents, StreamEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.subscriptions.subscription import Feed, Subscription
+from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Subscription
 
 
 class Store(Protocol):
@@ -30,7 +30,13 @@ class Store(Protocol):
     ) -> AppendResult: ...
 
     async def read_partition(
-        self, partition: int, *, from_position: int = 1, limit: int = 1000, prefix: str = ""
+        self,
+        partition: int,
+        *,
+        from_position: int = 1,
+        limit: int = 1000,
+        prefix: str = "",
+        not_types: Iterable[str] = (),
     ) -> PartitionEvents: ...
 
     async def read_stream(
@@ -56,6 +62,8 @@ class Store(Protocol):
         types: Iterable[str] = (),
         not_types: Iterable[str] = (),
         after: str = "",
+        on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> Subscription: ...
 
 

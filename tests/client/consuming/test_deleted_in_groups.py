@@ -1,0 +1,195 @@
+"""Consumer groups advance over deleted events, and keep no copy of erased data."""
+
+import asyncio
+import sqlite3
+from contextlib import asynccontextmanager, closing
+
+import pytest
+
+from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
+from allsource.client.consuming.error_text import PLACEHOLDER, without_data
+from allsource.storage.model.events import BINARY, JSON, Event
+from allsource.testing.node import MemoryNode
+
+ONCE = Backoff(attempts=1)
+MARKER = "ada@marker.example"
+
+
+@pytest.fixture
+async def client():
+    with MemoryNode(partitions=1) as node:
+        async with node.client() as client:
+            yield client
+
+
+async def fill(client, stream, count):
+    await client.append(stream, [NewEvent.json("E", {"email": MARKER}) for _ in range(count)])
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not await condition():  # noqa: ASYNC110 (only the cluster knows)
+            await asyncio.sleep(0.02)
+
+
+async def caught_up(client):
+    async def has_no_lag():
+        return (await client.group("g").state()).lag == 0
+
+    await until(has_no_lag)
+
+
+@asynccontextmanager
+async def running(consumer):
+    task = asyncio.create_task(consumer.run())
+    try:
+        yield
+    finally:
+        consumer.stop()
+        await task
+
+
+@pytest.mark.parametrize("kind", ["plain", "concurrent", "batch", "table"])
+async def test_a_group_advances_over_deleted_events(client, kind):
+    await fill(client, "a", 3)
+    await fill(client, "b", 2)
+    await client.truncate("a", before=3)
+    await client.delete("b")
+    seen = []
+    with closing(sqlite3.connect(":memory:")) as database:
+        table = SqliteTable(database)
+        options = {"concurrent": {"concurrency": 4}, "batch": {"batch": 9}, "table": {"table": table}}
+
+        @client.consumer("g", **options.get(kind, {}))
+        async def handle(events, context):
+            if kind == "table":
+                with database:
+                    table.advance(context)
+            seen.extend((one.stream, one.version) for one in (events if kind == "batch" else [events]))
+
+        async with running(handle):
+            await caught_up(client)
+    assert seen == [("a", 3)]
+
+
+async def test_a_group_can_stop_at_deleted_events_and_skip_them(client):
+    for stream in "abc":
+        await fill(client, stream, 2)
+    await client.delete("b")
+    seen = []
+
+    @client.consumer("g", on_deleted="raise", concurrency=2)
+    async def handle(event, context):
+        await asyncio.sleep(0.01)
+        seen.append(event.stream)
+
+    with pytest.raises(EventsDeleted) as raised:
+        await asyncio.wait_for(handle.run(), 30)
+    assert (seen, raised.value.details) == (["a", "a"], {"count": 2, "partition": 0, "last": 4})
+    assert len((await client.group("g").state()).failures) == 1
+    await client.group("g").skip(0, 4)
+    async with running(handle):
+        await caught_up(client)
+    assert seen == ["a", "a", "c", "c"]
+
+
+async def test_a_notice_does_not_overtake_the_events_of_its_stream(client):
+    await fill(client, "a", 2)
+    await fill(client, "b", 1)
+    await client.erase("b")
+    await client.erase("a")
+    seen = []
+
+    @client.consumer("g", prefix="a", notices=True, concurrency=4)
+    async def handle(event, context):
+        notice = Notice.of(event)
+        await asyncio.sleep(0 if notice else 0.05)
+        seen.append((notice.operation, notice.stream) if notice else event.version)
+
+    async with running(handle):
+        await caught_up(client)
+    assert seen == [1, 2, ("erase", "a")]
+
+
+@pytest.mark.parametrize("then", ["replay", "append"])
+async def test_deleted_parked_events_do_not_block_their_stream(client, then):
+    await fill(client, "a", 3)
+    group, seen = client.group("g"), []
+
+    @client.consumer("g", poison="park", retry=ONCE)
+    async def handle(event, context):
+        if event.version == 1:
+            raise ValueError(f"cannot reach {event.json()}")
+        seen.append((event.version, event.erased))
+
+    async def none_is_parked():
+        return seen and not await group.parked()
+
+    async with running(handle):
+        await caught_up(client)
+        parked = await group.parked()
+        assert len(parked) == 3
+        assert parked[0].error.startswith("ValueError")
+        assert MARKER not in parked[0].error
+        if then == "replay":
+            await client.truncate("a", before=3)
+            await client.erase("a")
+            await group.replay()
+        else:
+            await client.delete("a")
+            await fill(client, "a", 1)
+        await until(none_is_parked)
+    assert seen == [(3, True) if then == "replay" else (4, False)]
+
+
+async def test_a_parked_notice_can_be_replayed(client):
+    await fill(client, "a", 1)
+    await client.delete("a")
+    calls = []
+
+    @client.consumer("g", prefix="a", notices=True, poison="park", retry=ONCE)
+    async def handle(event, context):
+        calls.append(Notice.of(event).operation)
+        assert len(calls) > 1
+
+    async def none_is_parked():
+        return not await client.group("g").parked()
+
+    async with running(handle):
+        await caught_up(client)
+        assert await client.group("g").replay() == 1
+        await until(none_is_parked)
+    assert calls == ["delete", "delete"]
+
+
+async def test_a_stored_failure_has_no_event_data(client):
+    await fill(client, "a", 1)
+
+    @client.consumer("g", retry=ONCE)
+    async def handle(event, context):
+        raise ValueError(event.data)
+
+    with pytest.raises(HandlerFailed, match=MARKER):
+        await asyncio.wait_for(handle.run(), 30)
+    await client.erase("a")
+    assert "ValueError" in (await client.group("g").state()).last_error
+    assert not [event async for event in client.scan(prefix="$") if MARKER.encode() in event.data]
+
+
+@pytest.mark.parametrize(
+    "quote", [bytes.decode, repr, lambda raw: repr(raw[:30]), lambda raw: repr(raw * 99)]
+)
+@pytest.mark.parametrize(
+    ("data", "encoding"),
+    [
+        (b'{"a": ["Lovelace Street 1815"]}', JSON),
+        ('{"a": "L\u00f6ve Lovelace\\n\u00e9"}'.encode(), JSON),
+        (b"\x01Lovelace\x02", BINARY),
+    ],
+)
+def test_quotations_are_removed_however_they_are_printed(data, encoding, quote):
+    event = Event("a", 1, 0, 1, 1, bytes(16), "E", data, b"", encoding)
+    text = without_data(repr(KeyError(f"unknown customer {quote(data)}")), event)
+    assert "unknown customer" in text
+    assert PLACEHOLDER in text
+    assert "Lovelace" not in text
