@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+from collections import Counter
 
 from tests.simulation.draw import THEMES
 from tests.simulation.mutants import MUTANTS
@@ -48,9 +49,11 @@ def _many(options: argparse.Namespace) -> int:
     began = time.monotonic()
     failures: list[Outcome] = []
     slowest = gap = 0
+    counts: Counter[str] = Counter()
     for done, outcome in enumerate(run_many(seeds, options.jobs, mutant, theme), 1):
         slowest = max(slowest, outcome.recovery_us)
         gap = max(gap, outcome.gap_us)
+        counts += outcome.counts
         if outcome.failed:
             failures.append(outcome)
             print(describe_failure(outcome, mutant, theme), flush=True)
@@ -58,6 +61,8 @@ def _many(options: argparse.Namespace) -> int:
             _progress(done, len(seeds), len(failures), time.monotonic() - began)
     print(f"longest recovery after the faults ended: {slowest / 1000:.0f} ms of simulated time")
     print(f"longest time without writes while a majority was connected: {gap / 1000:.0f} ms")
+    if counts:
+        print(", ".join(f"{count} {what}" for what, count in sorted(counts.items())))
     return int(bool(failures))
 
 

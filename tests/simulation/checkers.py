@@ -10,7 +10,8 @@ import heapq
 from collections.abc import Callable
 from itertools import zip_longest
 
-from allsource.storage.model.expected import ANY, EXISTS, is_met
+from allsource.storage.model.entry import GAP
+from allsource.storage.model.expected import ANY, EXISTS, NO_STREAM, is_met
 from allsource.storage.model.partition import tag_of
 from tests.simulation.evidence import Evidence, Stored, Where, content_of, name_of, name_of_tag
 from tests.simulation.history import (
@@ -28,6 +29,7 @@ from tests.simulation.history import (
     ReadOperation,
 )
 from tests.simulation.marks import marks
+from tests.simulation.removals import possible_states, removals
 from tests.simulation.spans import spans
 
 
@@ -36,7 +38,8 @@ def expected_versions(evidence: Evidence) -> list[str]:
     complaints = []
     for operation in evidence.acknowledged():
         for intent, first in _promises(operation):
-            if not _met(intent, first):
+            reopens = (intent.stream, first) in evidence.ledgers[operation.partition].reopened
+            if not _met(intent, 1 if reopens else first):
                 complaints.append(f"{name_of(operation)} expected {intent.expected}, and got {first}")
         if operation.expected_tag != ANY:
             complaints += _unexpected_number(evidence, operation)
@@ -72,10 +75,17 @@ def _unexpected_number(evidence: Evidence, operation: AppendOperation) -> list[s
 def _bad_rejection(evidence: Evidence, operation: AppendOperation, conflict: Conflict) -> list[str]:
     wanted = [operation.expected_tag] if conflict.stream.startswith(A_TAG) else []
     wanted += [intent.expected for intent in operation.intents if intent.stream == conflict.stream]
+    if operation.deletion is not None and operation.deletion.stream == conflict.stream:
+        wanted.append(operation.deletion.expected)
     if conflict.expected not in wanted:
         return [f"{name_of(operation)} was rejected for another one's expectation: {conflict}"]
     if is_met(conflict.expected, conflict.actual):
         return [f"{name_of(operation)} was rejected at {conflict.actual}, which is what it expected"]
+    if any(one.is_deleted for one in evidence.ledgers[operation.partition].states.get(conflict.stream, ())):
+        possible = [state.visible for state in possible_states(evidence, operation, conflict.stream)]
+        if conflict.actual not in possible:
+            return [f"{name_of(operation)} was rejected at {conflict.actual}, while it was at {possible}"]
+        return []
     least = 0
     for other in evidence.acknowledged():
         if other.returned < operation.invoked:
@@ -132,12 +142,25 @@ def final_read(evidence: Evidence) -> list[str]:
         if operation.outcome == OK:
             complaints += _misplaced(evidence, operation)
         elif operation.outcome in (REJECTED, REFUSED, TAKEN):
-            if operation.content in evidence.appends:
+            if operation.content in evidence.appends and not _reopened_later(evidence, operation):
                 complaints.append(f"{name_of(operation)} was {operation.outcome}, and is stored")
             elif operation.outcome == TAKEN and not _is_taken(evidence, operation):
                 complaints.append(f"{name_of(operation)} has ids that nobody has taken")
     unknown = [event_id for event_id in evidence.stored if event_id not in evidence.authors]
     return complaints + [f"event {event_id.hex()} was never sent" for event_id in unknown]
+
+
+def _reopened_later(evidence: Evidence, operation: AppendOperation) -> bool:
+    """Whether a delayed duplicate of an append that was rejected because its stream existed has reopened
+    that stream. This is the one exception to checker 2."""
+    conflict, reopened = operation.conflict, evidence.ledgers[operation.partition].reopened
+    return (
+        isinstance(conflict, Conflict)
+        and conflict.expected == NO_STREAM
+        and any(
+            evidence.key_of(i.ids[0]) in reopened for i in operation.intents if i.stream == conflict.stream
+        )
+    )
 
 
 def _is_taken(evidence: Evidence, operation: AppendOperation) -> bool:
@@ -169,7 +192,8 @@ def _misplaced(evidence: Evidence, operation: AppendOperation) -> list[str]:
 
 
 def gapless(evidence: Evidence) -> list[str]:
-    """Checker 3: versions, numbers, positions and indexes have no gap; all replicas hold the same bytes."""
+    """Checker 3: versions, numbers, positions and indexes have no gap; all replicas hold the same live
+    content."""
     complaints = []
     for partition, entries in evidence.logs.items():
         position, term, versions, numbers = 1, 0, dict[str, int](), dict[str, int]()
@@ -193,9 +217,12 @@ def gapless(evidence: Evidence) -> list[str]:
                 numbers[tag] = numbers.get(tag, 0) + part.count
             position, term = entry.next_position, entry.term
     for (node, partition), entries in evidence.replicas.items():
-        for held, true in zip(entries, evidence.logs[partition], strict=False):
-            if held.record != true.record:
-                complaints.append(f"{node} differs at {partition}/{held.index}")
+        log = evidence.logs[partition]
+        for held, true in zip(entries, log, strict=False):
+            if held.record == true.record or (held.kind == GAP and held.index != true.index):
+                continue
+            if why := evidence.ledgers[partition].unexplained(held, log):
+                complaints.append(f"{node} differs at {partition}/{held.index}: {why}")
         if len(entries) > len(evidence.logs[partition]):
             complaints.append(f"{node} has more committed in {partition} than anybody")
     return complaints
@@ -213,25 +240,31 @@ def no_event_twice(evidence: Evidence) -> list[str]:
 def reads(evidence: Evidence) -> list[str]:
     """Checker 5: each read is a prefix, sees all earlier acknowledged appends, and sees no future ones.
 
-    A local read may be stale. A read with a token sees the append that returned the token.
+    A local read may be stale. A read with a token sees the append that returned the token. Checker 11
+    covers the events that a read reports as deleted.
     """
     complaints = []
     for operation in evidence.history.reads:
-        if operation.outcome != OK or operation.stream.startswith(A_MARK):
+        if not _has_events(operation):
             continue
         stream = evidence.events_of(operation)
-        if list(operation.ids) != stream[: len(operation.ids)]:
+        expected = [seen and event_id for seen, event_id in zip(operation.ids, stream, strict=False)]
+        if list(operation.ids) != expected:
             complaints.append(f"{name_of(operation)} returned what is no prefix of {operation.stream}")
             continue
-        if list(operation.numbers) != [evidence.numbers[event_id] for event_id in operation.ids]:
+        if list(operation.numbers) != [evidence.numbers[one] if one else 0 for one in operation.ids]:
             complaints.append(f"{name_of(operation)} returned other numbers of its events")
         if operation.ids:
-            author = evidence.author(operation.ids[-1])
+            author = evidence.author(stream[len(operation.ids) - 1])
             if author is not None and author.invoked > operation.returned:
                 complaints.append(f"{name_of(operation)} returned an event of the future")
         if operation.token and len(operation.ids) < _least_of_token(evidence, operation):
             complaints.append(f"{name_of(operation)} did not see what its token promised")
     return complaints + _stale_reads(evidence)
+
+
+def _has_events(read: ReadOperation) -> bool:
+    return read.outcome == OK and not read.gone and not read.stream.startswith(A_MARK)
 
 
 def _least_of_token(evidence: Evidence, read: ReadOperation) -> int:
@@ -255,7 +288,7 @@ def _stale_reads(evidence: Evidence) -> list[str]:
         for intent in append.intents:
             for name in (intent.stream, name_of_tag(tag_of(intent.stream))):
                 known.setdefault(name, []).append((append.returned, _last_of(evidence, append, name)))
-    finished = [o for o in evidence.history.reads if o.outcome == OK and not o.stream.startswith(A_MARK)]
+    finished = [o for o in evidence.history.reads if _has_events(o)]
     for read in finished:
         known.setdefault(_key(read), []).append((read.returned, len(read.ids)))
     complaints = []
@@ -314,6 +347,7 @@ CHECKERS: tuple[Callable[[Evidence], list[str]], ...] = (
     terms,
     marks,
     spans,
+    removals,
 )
 
 

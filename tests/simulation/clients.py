@@ -1,4 +1,4 @@
-"""Simulated clients: they append and read at random, retry on other nodes, and record their results.
+"""Simulated clients: they append, delete and read at random, retry on other nodes, and record results.
 
 When the outcome of an attempt is unknown, a client retries with the same event ids on another node. The
 outcome of the whole operation follows the contract: a rejection after an unknown attempt is definite only
@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.expected import ANY, EXISTS, NO_STREAM
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import deletions_stream, tag_of
 from tests.simulation.consumer import Consumer
+from tests.simulation.disk import WITH_DATA
 from tests.simulation.evidence import name_of_tag
 from tests.simulation.history import (
     A_MARK,
@@ -28,6 +30,7 @@ from tests.simulation.history import (
     WHOLE_PARTITION,
     AppendOperation,
     Conflict,
+    Denied,
     History,
     Intent,
     MarkNotMoved,
@@ -98,6 +101,9 @@ class Client:
             kind = random.choices((LINEARIZABLE, LOCAL, TOKEN), (6, 2, 2))[0]
             stream = self._pick_what_to_read(partition)
             self.read(partition, stream, kind, self._tokens.get(partition, 0) if kind == TOKEN else 0)
+        elif self._plan.load.deletions and random.random() < self._plan.load.deletions:
+            record = Intent(deletions_stream(partition, self._plan.partitions), ANY, self._new_ids(1))
+            self.append(partition, [record], deletion=self._pick_deletion(partition))
         elif self._last is not None and random.random() < 0.1:
             last, self._last = self._last, None
             self._regrouped = self.append(last.partition, self._regroup(last))
@@ -120,6 +126,22 @@ class Client:
         if dice < 0.5:
             return A_MARK + random.choice(MARKS)
         return self._pick_streams(partition, 1)[0]
+
+    def _pick_deletion(self, partition: int) -> Deletion:
+        """Some reach past the end of their stream. A partition's first stream always stays writable."""
+        random = self._world.random
+        (stream,) = self._pick_streams(partition, 1)
+        believed = self._versions.get(stream, 0)
+        expected = random.choices((ANY, EXISTS, believed or ANY), (6, 1, 2))[0]
+        version = max(1, believed + random.choice((-3, -1, 0, 0, 1, 1, 2)))
+        operation = random.choices(("truncate", "delete", "erase"), (3, 4, 2))[0]
+        if operation == "truncate":
+            return Deletion("truncate", stream, expected, before=version)
+        if operation == "delete":
+            may_end = stream != stream_of(partition, 0, self._plan.partitions)
+            return Deletion("delete", stream, expected, forever=may_end and random.random() < 0.05)
+        versions = random.choice(((), ((version, version),), ((max(1, version - 2), version),)))
+        return Deletion("erase", stream, expected, versions=versions)
 
     def _pick_marks(self, partition: int) -> tuple[Mark, ...]:
         random = self._world.random
@@ -161,8 +183,9 @@ class Client:
         return [Intent(intent.stream, ANY, ids)]
 
     def _new_ids(self, count: int) -> tuple[bytes, ...]:
+        number = self.number + (WITH_DATA if self._plan.load.deletions else 0)
         ids = [
-            self.number.to_bytes(8, "big") + (self._events + offset).to_bytes(8, "big")
+            number.to_bytes(8, "big") + (self._events + offset).to_bytes(8, "big")
             for offset in range(count)
         ]
         self._events += count
@@ -176,6 +199,7 @@ class Client:
         intents: Sequence[Intent],
         expected_tag: int = ANY,
         marks: tuple[Mark, ...] = (),
+        deletion: Deletion | None = None,
     ) -> AppendOperation:
         """Begin an append."""
         operation = AppendOperation(
@@ -185,6 +209,7 @@ class Client:
             self._world.now,
             expected_tag=expected_tag,
             marks=marks,
+            deletion=deletion,
         )
         self._history.appends.append(operation)
         self._begin(operation)
@@ -251,7 +276,7 @@ class Client:
         operation = self._operation
         if isinstance(answer, Placed):
             self._placed(operation, answer)
-        elif isinstance(answer, Conflict | MarkNotMoved):
+        elif isinstance(answer, Conflict | MarkNotMoved | Denied):
             self._rejected(operation, answer)
         elif isinstance(answer, IdsInUse):
             self._finish(TAKEN)
@@ -291,18 +316,22 @@ class Client:
             self._versions[intent.stream] = first + len(intent.ids) - 1
             if tag := tag_of(intent.stream):
                 self._versions[name_of_tag(tag)] = self._versions.get(name_of_tag(tag), 0) + len(intent.ids)
+        if operation.deletion is not None and operation.deletion.operation == "delete":
+            self._versions[operation.deletion.stream] = NO_STREAM
         for mark in operation.marks:
             self._consumer.knows(operation.partition, mark.name, (mark.generation, mark.position))
         self._finish(OK)
 
     def _rejected(
-        self, operation: AppendOperation | ReadOperation, conflict: Conflict | MarkNotMoved
+        self, operation: AppendOperation | ReadOperation, conflict: Conflict | MarkNotMoved | Denied
     ) -> None:
         assert isinstance(operation, AppendOperation)
         operation.conflict = conflict
         if isinstance(conflict, Conflict):
             self._versions[conflict.stream] = conflict.actual
             hopeless = 0 <= conflict.expected < conflict.actual  # versions and numbers only grow
+        elif isinstance(conflict, Denied):
+            hopeless = False
         else:
             there = (conflict.generation, conflict.position)
             self._consumer.knows(operation.partition, conflict.name, there)
@@ -313,6 +342,7 @@ class Client:
     def _seen(self, operation: AppendOperation | ReadOperation, seen: ReadOutcome) -> None:
         assert isinstance(operation, ReadOperation)
         operation.ids, operation.numbers, operation.mark = seen.ids, seen.numbers, seen.mark
+        operation.blank, operation.gone = seen.blank, seen.gone
         if operation.stream.startswith(A_MARK):
             self._consumer.knows(operation.partition, operation.stream.removeprefix(A_MARK), seen.mark)
         elif operation.stream != WHOLE_PARTITION and operation.kind == LINEARIZABLE:
@@ -325,6 +355,7 @@ class Client:
         self._operation.returned = self._world.now
         operation = self._operation
         if isinstance(operation, AppendOperation) and outcome in (OK, UNKNOWN):
-            again = operation is not self._regrouped and operation.intents
+            # With deletions, the ids could be forgotten before the regrouped append is made.
+            again = operation is not self._regrouped and operation.intents and not self._plan.load.deletions
             self._last = operation if again else None
         self._world.after(self._think(), self._next)

@@ -9,20 +9,22 @@ both.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from random import Random
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 
 from allsource.storage.model.chunks import PLAIN, Chunk
-from allsource.storage.model.entry import CONFIG, Configuration, Entry, Part, Place
+from allsource.storage.model.entry import CONFIG, Configuration, Entry, Part, Place, is_filler
 from allsource.storage.model.log import (
     ConfigurationAt,
     HardState,
     MarkAt,
     PartitionState,
     PartitionWrite,
+    StreamSlice,
+    TagSlice,
     TermStart,
 )
 from allsource.storage.model.partition import tag_of
@@ -32,12 +34,16 @@ T = TypeVar("T")
 EVENT_TYPE = "E"
 CHUNK_EVENTS = 2
 """Small, so that an append often has several chunks."""
+WITH_DATA = 1 << 56
+"""Added to a client's number in its event ids, this gives the events data that can be erased."""
 
 
 def chunks_of(ids: Sequence[bytes]) -> tuple[Chunk, ...]:
-    """Chunks of events that contain only their ids."""
+    """Chunks of events that contain only their ids, and a byte of data if the id has `WITH_DATA`."""
     cut = [ids[first : first + CHUNK_EVENTS] for first in range(0, len(ids), CHUNK_EVENTS)]
-    packed = [msgpack.packb([[event_id, EVENT_TYPE, b"", b"", 1] for event_id in some]) for some in cut]
+    packed = [
+        msgpack.packb([[one, EVENT_TYPE, b"d" * (one[0] == 1), b"", 1] for one in some]) for some in cut
+    ]
     return tuple([Chunk(len(some), len(raw), PLAIN, raw) for some, raw in zip(cut, packed, strict=True)])
 
 
@@ -55,37 +61,56 @@ def ids_of(entry: Entry, ordinal: int) -> list[tuple[str, tuple[bytes, ...]]]:
     return [(part.stream, ids) for part, ids in parts]
 
 
-class Replica:
-    """One partition's log and hard state."""
+class Rewrite(NamedTuple):
+    """One call of `Storage.rewrite`."""
 
-    __slots__ = ("entries", "hard")
+    partition: int
+    entries: Sequence[Entry]
+    meta: Mapping[str, bytes]
+
+
+class Replica:
+    """One partition's log and hard state. A gap occupies the place of each index that it stands for."""
+
+    __slots__ = ("entries", "hard", "meta")
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.hard = HardState()
+        self.meta: dict[str, bytes] = {}
 
-    def apply(self, write: PartitionWrite) -> None:
+    def apply(self, write: PartitionWrite | Rewrite) -> None:
         """Carry out one write; raises if it would leave a hole."""
+        if isinstance(write, Rewrite):
+            for entry in write.entries:
+                self.entries[entry.first_index - 1 : entry.index] = _places(entry)
+            self.meta.update(write.meta)
+            return
         if write.hard is not None:
             self.hard = write.hard
         if write.truncate_from is not None:
             del self.entries[write.truncate_from - 1 :]
         for entry in write.entries:
-            assert entry.index == len(self.entries) + 1, (
+            assert entry.first_index == len(self.entries) + 1, (
                 f"entry {entry.partition}/{entry.index} behind a log of {len(self.entries)}"
             )
-            self.entries.append(entry)
+            self.entries += _places(entry)
 
     def copy(self) -> Replica:
         """An independent copy (entries are shared: they never change)."""
         copied = Replica()
         copied.entries = list(self.entries)
         copied.hard = self.hard
+        copied.meta = dict(self.meta)
         return copied
 
     def at(self, index: int) -> Entry | None:
         """The entry with this index, if the log reaches it."""
         return self.entries[index - 1] if 0 < index <= len(self.entries) else None
+
+
+def _places(entry: Entry) -> list[Entry]:
+    return [entry] * (entry.index - entry.first_index + 1)
 
 
 class IndexedEvent(NamedTuple):
@@ -99,7 +124,7 @@ class IndexedEvent(NamedTuple):
 class Index:
     """What storage derives from a log: events by stream and tag, marks, and appends by first event id."""
 
-    __slots__ = ("appends", "configurations", "marks", "streams", "tags")
+    __slots__ = ("appends", "configurations", "marks", "slices", "streams", "tag_slices", "tags")
 
     def __init__(self, entries: Sequence[Entry] = ()) -> None:
         self.configurations: list[ConfigurationAt] = []
@@ -108,6 +133,9 @@ class Index:
         """The events of each stream, by version."""
         self.tags: dict[str, list[IndexedEvent]] = {}
         """The events of each tag, by number."""
+        self.slices: dict[str, list[StreamSlice]] = {}
+        self.tag_slices: dict[str, list[TagSlice]] = {}
+        """The parts of each stream and tag. Unlike the events, they remain usable after scavenging."""
         self.marks: dict[str, list[MarkAt]] = {}
         """Every state of each mark, oldest first."""
         self.appends: dict[bytes, Place] = {}
@@ -118,15 +146,23 @@ class Index:
         """Index one more entry."""
         if entry.kind == CONFIG:
             self.configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
-        for part, ids in parts_of(entry):
+        for at, (part, ids) in enumerate(parts_of(entry)):
+            if is_filler(part):
+                continue
             number = part.first_tag_number
             events = [IndexedEvent(entry.index, id_, number and number + n) for n, id_ in enumerate(ids)]
-            self.streams.setdefault(part.stream, []).extend(events)
+            piece = StreamSlice(part.first_version, part.count, entry.index, at, entry.timestamp_us)
+            self.slices.setdefault(part.stream, []).append(piece)
+            if events:
+                self.streams.setdefault(part.stream, []).extend(events)
             if tag := tag_of(part.stream):
-                self.tags.setdefault(tag, []).extend(events)
+                self.tag_slices.setdefault(tag, []).append(TagSlice(number, part.count, entry.index, at))
+                if events:
+                    self.tags.setdefault(tag, []).extend(events)
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
-                self.appends[part.first_id] = Place(entry.index, ordinal)
+                if not is_filler(part):
+                    self.appends[part.first_id] = Place(entry.index, ordinal)
             for name, position, generation in append.marks:
                 moved = MarkAt(position, generation, entry.index, ordinal)
                 self.marks.setdefault(name, []).append(moved)
@@ -137,14 +173,32 @@ class Index:
             self.configurations.pop()
         for part in entry.parts:
             _drop(self.streams, part.stream, part.count)
+            _drop(self.slices, part.stream, 1)
             if tag := tag_of(part.stream):
                 _drop(self.tags, tag, part.count)
+                _drop(self.tag_slices, tag, 1)
             place = self.appends.get(part.first_id)
             if place is not None and place.index == entry.index:
                 del self.appends[part.first_id]
         for append in entry.appends:
             for mark in append.marks:
                 _drop(self.marks, mark.name, 1)
+
+    def replace(self, old: Sequence[Entry], new: Entry) -> None:
+        """Replace the rows of consecutive entries with those of the entry that scavenging made of them."""
+        gone, kept = Index(old), Index([new])
+        for lists, before, after in zip(self._lists(), gone._lists(), kept._lists(), strict=True):
+            for name, rows in before.items():
+                at = lists[name].index(rows[0])
+                lists[name][at : at + len(rows)] = after.get(name, [])
+                if not lists[name]:
+                    del lists[name]
+        for first_id, place in gone.appends.items():
+            if first_id not in kept.appends and self.appends.get(first_id) == place:
+                del self.appends[first_id]
+
+    def _lists(self) -> list[dict[str, list[Any]]]:
+        return [self.streams, self.tags, self.slices, self.tag_slices, self.marks]
 
     def version(self, stream: str) -> int:
         """The stream's newest version, committed or not; 0 if it has no event."""
@@ -177,9 +231,7 @@ class Index:
     def __eq__(self, other: object) -> bool:
         return (
             isinstance(other, Index)
-            and self.streams == other.streams
-            and self.tags == other.tags
-            and self.marks == other.marks
+            and self._lists() == other._lists()
             and self.appends == other.appends
             and self.configurations == other.configurations
         )
@@ -206,7 +258,8 @@ class SimDisk:
         self.view = {partition: Replica() for partition in partitions}
         self.durable = {partition: Replica() for partition in partitions}
         self.index = {partition: Index() for partition in partitions}
-        self._unsynced: list[list[PartitionWrite]] = []
+        self.has_deletions = False
+        self._unsynced: list[Sequence[PartitionWrite | Rewrite]] = []
 
     # -- copies
 
@@ -238,6 +291,18 @@ class SimDisk:
             replica.apply(write)
             for entry in write.entries:
                 index.add(entry)
+                self.has_deletions |= entry.needs_deletions
+
+    def rewrite(self, rewrite: Rewrite) -> None:
+        """Like `write`, for scavenging."""
+        self._unsynced.append([rewrite])
+        replica = self.view[rewrite.partition]
+        for entry in rewrite.entries:
+            self.index[rewrite.partition].replace(
+                replica.entries[entry.first_index - 1 : entry.index], entry
+            )
+            self.has_deletions = True
+        replica.apply(rewrite)
 
     def unsynced(self) -> int:
         """How many writes a sync that begins now would make durable."""
@@ -269,7 +334,7 @@ class SimDisk:
         state = PartitionState(partition, replica.hard, len(replica.entries))
         for entry in replica.entries:
             if entry.term != state.last_term or not state.terms:
-                state.terms.append(TermStart(entry.index, entry.term))
+                state.terms.append(TermStart(entry.first_index, entry.term))
             state.last_term = entry.term
             state.next_position = entry.next_position
             state.last_timestamp_us = entry.timestamp_us
@@ -285,6 +350,8 @@ class SimDisk:
         found: list[Entry] = []
         size = 0
         for entry in self.view[partition].entries[first - 1 : last]:
+            if found and entry is found[-1]:
+                continue
             size += len(entry.record)
             if found and size > bytes_max:
                 break

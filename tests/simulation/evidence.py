@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from allsource.storage.model.entry import Entry, Mark
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from tests.simulation.disk import ids_of, parts_of
 from tests.simulation.history import (
     A_TAG,
@@ -19,6 +19,7 @@ from tests.simulation.history import (
     History,
     ReadOperation,
 )
+from tests.simulation.ledger import Key, Ledger, State
 
 Logs = Mapping[int, Sequence[Entry]]
 """By partition, its committed entries."""
@@ -66,6 +67,7 @@ class Evidence:
         """The location of each append, by its content."""
         self.marks: dict[tuple[int, str], list[tuple[Mark, Where]]] = {}
         """By (partition, name): all moves of a mark in the order of the log."""
+        self.ledgers = {partition: Ledger(entries) for partition, entries in logs.items()}
         for entries in logs.values():
             for entry in entries:
                 self._add_events(entry)
@@ -112,6 +114,32 @@ class Evidence:
                     found.setdefault(event_id, operation)
         return found
 
+    def key_of(self, event_id: bytes) -> Key:
+        """The stream and version of a stored event."""
+        stored = self.stored[event_id][0]
+        return stored.stream, stored.version
+
+    def was_requested(self, state: State | None, until_us: int) -> bool:
+        """Whether there is such a state, and a client had begun the operation that caused it."""
+        if state is None:
+            return False
+        author = self.author(state.cause)
+        return author is None or author.invoked <= until_us
+
+    @cached_property
+    def known_commits(self) -> dict[int, list[tuple[int, int]]]:
+        """By partition, `(time, index)`: a client was acknowledged that entry, or saw its deletion."""
+        known: dict[int, list[tuple[int, int]]] = {partition: [] for partition in self.logs}
+        for append in self.acknowledged():
+            assert append.placed is not None
+            known[append.partition].append((append.returned, append.placed.index))
+        for read in self.history.reads:
+            removable = self.ledgers[read.partition].removable
+            pairs = zip(read.ids, self.events_of(read), strict=False)
+            states = [removable.get(self.key_of(event_id)) for seen, event_id in pairs if seen is None]
+            known[read.partition].append((read.returned, max([0, *(one.index for one in states if one)])))
+        return known
+
     def events_of(self, read: ReadOperation) -> list[bytes]:
         """All events that the read could return, in order."""
         if read.stream == WHOLE_PARTITION:
@@ -120,8 +148,9 @@ class Evidence:
 
 
 def content_of(entry: Entry, ordinal: int) -> Content:
-    """What one append of an entry holds."""
-    return Content(entry.partition, tuple(ids_of(entry, ordinal)), entry.appends[ordinal].marks)
+    """What one append of an entry holds, without the mark that the leader adds to a deletion."""
+    marks = tuple([one for one in entry.appends[ordinal].marks if not one.name.startswith(DELETION_MARKS)])
+    return Content(entry.partition, tuple(ids_of(entry, ordinal)), marks)
 
 
 def name_of_tag(tag: str) -> str:

@@ -77,6 +77,8 @@ class Faults:
             if trap[0] == partition and trap[2].kind.endswith(event):
                 self._traps.remove(trap)
                 delay = int(self._world.random.expovariate(1.0) * mean_delay_us)
+                if trap[2].kind == "isolate_at_election":  # before its no-op arrives anywhere
+                    delay = 0
                 self._world.after(delay, self._hit, trap[1], trap[2], [node])
                 return
 
@@ -425,6 +427,7 @@ STRIKES: dict[str, Callable[[Faults, list[SimNode], Fault], Undo]] = {
     "crash_on_election": Faults._crash,
     "crash_on_commit": Faults._crash,
     "isolate_on_election": Faults._isolate,
+    "isolate_at_election": Faults._isolate,
     "isolate_follower": Faults._isolate,
     "deafen_follower": Faults._deafen,
     "halves": Faults._halves,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.subscriptions import Selection, Track
@@ -60,9 +61,16 @@ class MarkNotMoved(NamedTuple):
     generation: int
 
 
+class Denied(NamedTuple):
+    """A rejection with this error code: the stream is deleted forever, or lacks what is to be removed."""
+
+    stream: str
+    code: str
+
+
 @dataclass(slots=True)
 class AppendOperation:
-    """One append, all its attempts together."""
+    """One append or deletion, all its attempts together."""
 
     client: int
     partition: int
@@ -71,10 +79,12 @@ class AppendOperation:
     returned: int = OPEN
     outcome: str = UNKNOWN
     placed: Placed | None = None
-    conflict: Conflict | MarkNotMoved | None = None
+    conflict: Conflict | MarkNotMoved | Denied | None = None
     expected_tag: int = ANY
     marks: tuple[Mark, ...] = ()
     """Each move is unique to this append."""
+    deletion: Deletion | None = None
+    """The command, if the one intent is its record."""
 
     @property
     def content(self) -> Content:
@@ -103,7 +113,8 @@ class ReadOperation:
     invoked: int
     returned: int = OPEN
     outcome: str = UNKNOWN
-    ids: tuple[bytes, ...] = ()
+    ids: tuple[bytes | None, ...] = ()
+    """None stands for an event that the response counted as deleted."""
     numbers: tuple[int, ...] = ()
     """The number of each event under its stream's tag, 0 without one."""
     mark: tuple[int, int] = (0, 0)
@@ -111,6 +122,20 @@ class ReadOperation:
     kind: str = LINEARIZABLE
     token: int = 0
     """Log index of the append that a token read must see."""
+    blank: tuple[int, ...] = ()
+    """Which of the events had no data because they are erased, counted from 1."""
+    gone: str = ""
+    """The error code, if the stream did not exist in a schedule with deletions."""
+
+
+class Skipped(NamedTuple):
+    """At this time, a subscriber was told that `deleted` numbers from `first` to before `next` are
+    deleted."""
+
+    at_us: int
+    first: int
+    next: int
+    deleted: int
 
 
 @dataclass(slots=True)
@@ -124,6 +149,7 @@ class Followed:
     """Every number before it is accounted for."""
     events: list[tuple[int, bytes]] = field(default_factory=list)
     """By number and event id, in the order in which they came."""
+    skipped: list[Skipped] = field(default_factory=list)
 
     def __str__(self) -> str:
         return f"subscriber {self.subscriber} of {self.track}"
@@ -147,3 +173,26 @@ class History:
     reads: list[ReadOperation] = field(default_factory=list)
     elections: list[Election] = field(default_factory=list)
     followed: list[Followed] = field(default_factory=list)
+
+
+class Window:
+    """The deduplication window. It is as short as the clients allow, so that gaps appear early.
+
+    A real window outlasts every request. Here it ends with the oldest append that a client still retries,
+    and a node refuses a delayed duplicate of an older one that it no longer recognizes.
+    """
+
+    def __init__(self, history: History) -> None:
+        self.expired: set[bytes] = set()
+        """The first event ids of the appends before the window."""
+        self._appends = history.appends
+        self._oldest = 0
+
+    def advance(self) -> int:
+        """The time up to which deleted events may be forgotten."""
+        for operation in self._appends[self._oldest :]:
+            if operation.returned == OPEN:
+                return operation.invoked - 1
+            self.expired.update(intent.ids[0] for intent in operation.intents)
+            self._oldest += 1
+        return self._appends[-1].returned if self._appends else 0

@@ -6,17 +6,19 @@ Each check is small and incremental, because it runs for every message.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
 from allsource.cluster.membership.replica_names import node_of
-from allsource.storage.model.entry import CONFIG, Configuration, Entry, Part
+from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, Part
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import DELETIONS, tag_of
 from tests.simulation.disk import Replica, SimDisk
-from tests.simulation.history import Election, History
+from tests.simulation.history import Election, History, Window
+from tests.simulation.ledger import Key, Ledger, data_in
 from tests.simulation.world import World
 
 
@@ -47,10 +49,11 @@ class Process(Protocol):
 class CommittedLog:
     """The canonical history of a partition: every entry that was ever committed, by index."""
 
-    __slots__ = ("durable", "entries", "marks", "numbers", "position", "time", "versions")
+    __slots__ = ("durable", "entries", "ledger", "marks", "numbers", "position", "time", "versions")
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
+        self.ledger = Ledger()
         self.position = 1
         self.time = 0
         self.versions: dict[str, int] = {}
@@ -72,6 +75,12 @@ class Invariants:
         """The replicas that were created in this life of the cluster, with their partitions."""
         self.used_before: set[tuple[str, int]] = set()
         """The replicas that were created before a forced recovery (`disasters`)."""
+        self.window = Window(history)
+        self.counts: Counter[str] = Counter()
+        """How often the situations that deletion adds have occurred."""
+        self._explained: set[bytes] = set()
+        """The records of rewritten entries and gaps that were compared with the canonical log."""
+        self._gaps_received: set[tuple[str, bytes]] = set()
         self._world = world
         self._history = history
         self._leaders: dict[tuple[int, int], tuple[str, int]] = {}
@@ -179,11 +188,48 @@ class Invariants:
                         f"{node.name} truncates {write.partition} from {write.truncate_from}, "
                         f"committed up to {verified}",
                     )
+            for entry in write.entries:
+                if entry.kind == GAP:
+                    self._storing_gap(node, write, entry)
+
+    def _storing_gap(self, node: Process, write: PartitionWrite, gap: Entry) -> None:
+        replica = node.disk.view[write.partition]
+        if gap.index > (write.hard or replica.hard).commit:
+            raise Violation(
+                "rule 43, a gap is committed",
+                f"{node.name} stores the gap {gap.partition}/{gap.index} past its commit index",
+            )
+        self.counts["gaps stored"] += 1
+        self.counts["gaps clipped"] += (node.name, gap.record) not in self._gaps_received
+        self.counts["gaps conflicting"] += write.truncate_from == gap.first_index
+        self.counts["gaps on new replicas"] += node.replica(write.partition) != node.name
+
+    def rewriting(self, node: Process, partition: int, entries: Sequence[Entry]) -> None:
+        """Scavenging removes only what committed records have made obsolete (rule 43)."""
+        replica = node.disk.view[partition]
+        for entry in entries:
+            if entry.index > replica.hard.commit:
+                raise Violation(
+                    "rule 43, only committed entries are rewritten",
+                    f"{node.name}: {partition}/{entry.index}",
+                )
+            self._check_scavenged(node, entry)
+            self.counts["entries rewritten"] += 1
+
+    def count_retry(self, partition: int, first_events: Sequence[Key]) -> None:
+        """A retry was recognized. `first_events` has its first event in each stream."""
+        ledger = self.canonical[partition].ledger
+        self.counts["retries of deleted appends"] += any(key in ledger.deleted for key in first_events)
+        self.counts["retries of deletions"] += any(key[0].startswith(DELETIONS) for key in first_events)
 
     def receiving(self, node: Process, message: Append) -> None:
         """A leader's entries arrive. Their commit index must not commit any other entries (rule 5)."""
         key = node.name, message.partition
-        told = (message.term, message.prev_index + len(message.entries))
+        told = (message.term, message.entries[-1].index if message.entries else message.prev_index)
+        for entry in message.entries:
+            if entry.kind == GAP:
+                self._gaps_received.add((node.name, entry.record))
+                self.counts["gaps sent"] += 1
         self._sent[key] = max(self._sent.get(key, (0, 0)), told)
 
     def sending(self, node: Process, peer: str, message: Message) -> None:
@@ -201,6 +247,15 @@ class Invariants:
             self._check_sole_leader(node, message.partition, message.term)
             for entry in message.entries:
                 self._check_sole_entry(node, message.term, entry)
+                if node.disk.has_deletions:
+                    self._check_cached(node, entry)
+
+    def _check_cached(self, node: Process, entry: Entry) -> None:
+        stored = node.disk.view[entry.partition].at(entry.index)
+        if stored is None or stored is entry or stored.term != entry.term:
+            return
+        if removed := data_in(entry) - data_in(stored):
+            raise Violation("rule 43, removed data is not sent", f"{node.name} sends {sorted(removed)}")
 
     def _check_sole_entry(self, node: Process, term: int, entry: Entry) -> None:
         known = self._offered.setdefault((entry.partition, term, entry.index), entry)
@@ -298,7 +353,7 @@ class Invariants:
             return
         sent = leader.disk.view[reply.partition].at(reply.index)
         sent = sent or self._offered.get((reply.partition, reply.term, reply.index))
-        if sent is not durable and (sent is None or sent.record != durable.record):
+        if sent is not durable and (sent is None or not _is_same(sent, durable)):
             raise Violation(
                 "rule 2, an acknowledgement names what is durable",
                 f"{node.name} accepts {reply.partition}/{reply.index} of term {reply.term}, "
@@ -316,17 +371,32 @@ class Invariants:
             )
         verified = self._verified[node.name, partition]
         for entry in entries[verified:commit]:
-            if entry.index > len(canonical.entries):
+            if entry.index > len(canonical.entries) and entry.kind != GAP:
                 self._extend(canonical, entry)
                 continue
-            known = canonical.entries[entry.index - 1]
-            if known is not entry and known.record != entry.record:
+            known = canonical.entries[min(entry.index, len(canonical.entries)) - 1]
+            if known is entry or known.record == entry.record:
+                continue
+            if entry.needs_deletions:
+                self._check_scavenged(node, entry)
+            else:
                 raise Violation(
                     "one committed history",
                     f"{node.name} has an entry of term {entry.term} at {partition}/{entry.index}, "
                     f"the canonical log one of term {known.term}",
                 )
         self._verified[node.name, partition] = max(verified, commit)
+
+    def _check_scavenged(self, node: Process, entry: Entry) -> None:
+        canonical = self.canonical[entry.partition]
+        if entry.record in self._explained:
+            return
+        if why := canonical.ledger.unexplained(entry, canonical.entries):
+            raise Violation(
+                "one committed history, unless deleted",
+                f"{node.name} holds {entry.partition}/{entry.first_index}..{entry.index}, and {why}",
+            )
+        self._explained.add(entry.record)
 
     def _extend(self, canonical: CommittedLog, entry: Entry) -> None:
         """A newly committed entry continues versions, positions, terms and time without a gap."""
@@ -358,6 +428,7 @@ class Invariants:
                     )
                 canonical.marks[name] = (generation, position)
         canonical.entries.append(entry)
+        canonical.ledger.add(entry)
         canonical.position = entry.next_position
         canonical.time = entry.timestamp_us
 
@@ -399,4 +470,11 @@ class Invariants:
         is_there = partition in node.disk.durable and node.replica(partition) == name
         replica = node.disk.durable[partition] if is_there else self._ended.get((name, partition))
         held = replica.at(entry.index) if replica is not None else None
-        return held is entry or (held is not None and held.record == entry.record)
+        return held is entry or (held is not None and _is_same(held, entry))
+
+
+def _is_same(one: Entry, other: Entry) -> bool:
+    """Whether two entries at one index are equal, or may be after scavenging (see `_check_scavenged`)."""
+    if one.needs_deletions or other.needs_deletions:
+        return one.term == other.term
+    return one.record == other.record

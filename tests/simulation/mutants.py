@@ -36,6 +36,7 @@ from allsource.cluster.consensus.quorum import stored_by_majority
 from allsource.cluster.consensus.reads import ReadRounds
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionState
+from tests.simulation.deletion_mutants import DELETION_MUTANTS
 from tests.simulation.disaster_mutants import DISASTER_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
 from tests.simulation.group_mutants import GROUP_MUTANTS
@@ -452,5 +453,9 @@ MUTANTS: dict[str, Mutant] = {
     **{
         name: Mutant(what, broken=broken, theme="disasters")
         for name, (what, broken) in DISASTER_MUTANTS.items()
+    },
+    **{
+        name: Mutant(what, broken=broken, theme="absences")
+        for name, (what, broken) in DELETION_MUTANTS.items()
     },
 }

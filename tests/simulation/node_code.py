@@ -9,7 +9,7 @@ and the links to the peers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -53,6 +53,7 @@ from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.parking import Parking
 from allsource.node.requests.service import Service as NodeService
 from allsource.node.requests.write.batcher import Batcher
+from allsource.storage.model.append import deletion_request
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -61,10 +62,10 @@ from allsource.storage.model.errors import (
     NoOwner,
     NotFound,
     OutcomeUnknown,
+    StreamDeleted,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import Event
 from allsource.storage.model.expected import parse_expected
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import name_of_tag
@@ -75,6 +76,7 @@ from tests.simulation.history import (
     WHOLE_PARTITION,
     AppendOperation,
     Conflict,
+    Denied,
     MarkNotMoved,
     Placed,
     ReadOperation,
@@ -124,7 +126,7 @@ class NodeCode(RequestHandler):
             instruments,
             retry=parking.retry,
             now_us=node.clock,
-            wall_us=node.clock,
+            wall_us=self._wall_us if node.plan.load.deletions else node.clock,
             turns=Scheduler(),
         )
         pages, loop = Pages(log, entries, limits), Loop(node)
@@ -154,12 +156,19 @@ class NodeCode(RequestHandler):
             held_bytes_max=Limits().held_bytes_max,
         )
 
+    def _wall_us(self) -> int:
+        """Roughly synchronized wall clocks, which the deduplication window needs."""
+        return self._node.world.now + 1000 * self._node.number
+
     # -- requests
 
     def append(self, operation: AppendOperation, reply: Reply) -> None:
         parts = tuple(AppendPart(i.stream, i.expected, chunks_of(i.ids)) for i in operation.intents)
         partition = -1 if parts else operation.partition
         request = AppendRequest(parts, operation.expected_tag, operation.marks, partition)
+        if operation.deletion is not None:
+            (event_id,) = operation.intents[0].ids
+            request = deletion_request(operation.deletion, event_id, self._node.plan.partitions)
         self._ask(request, reply, lambda result: self._appended(operation, result))
 
     def read(self, operation: ReadOperation, reply: Reply) -> None:
@@ -174,8 +183,8 @@ class NodeCode(RequestHandler):
         elif operation.stream.startswith(A_TAG):
             request = ReadTag(operation.stream[1:-1], limit=1_000_000, local=local, token=token)
         else:
-            request = ReadStream(operation.stream, limit=1_000_000, local=local, token=token)
-        self._ask(request, reply, _seen)
+            request = ReadStream(operation.stream, 1, limit=1_000_000, local=local, token=token)
+        self._ask(request, reply, lambda result: _seen(result, bool(self._node.plan.load.deletions)))
 
     def submit(
         self,
@@ -224,6 +233,10 @@ class NodeCode(RequestHandler):
         self._real.submit(request, timeout_ms=timeout_ms, forwarded=False, reply=answered, source=source)
 
     def _appended(self, operation: AppendOperation, result: Result | AllsourceError) -> Answer:
+        if isinstance(result, StreamDeleted):
+            return Denied(result.details["stream"], result.code)
+        if operation.deletion is not None and isinstance(result, NotFound | InvalidRequest):
+            return Denied(operation.deletion.stream, result.code)
         if isinstance(result, AllsourceError):
             return _failed(result)
         assert isinstance(result, AppendResult)
@@ -237,6 +250,8 @@ class NodeCode(RequestHandler):
             self._node.invariants.remember("an answer is for its own append", f"{operation}: {result}")
             return Lost()
         first = {appended.stream: appended.first_version for appended in result.streams}
+        if result.duplicate:
+            self._node.invariants.count_retry(result.partition, list(first.items()))
         return Placed(
             result.index,
             canonical[result.index - 1].term,
@@ -317,9 +332,9 @@ def _failed(error: AllsourceError) -> Answer:
     return Redirect(None) if error.definite else Lost()
 
 
-def _seen(result: Result | AllsourceError) -> Answer:
-    if isinstance(result, NotFound):
-        return ReadOutcome(())
+def _seen(result: Result | AllsourceError, deletes: bool) -> Answer:
+    if isinstance(result, NotFound | StreamDeleted):
+        return ReadOutcome(gone=result.code if deletes else "")
     if isinstance(result, AllsourceError):
         return _failed(result)
     if isinstance(result, MarkState):
@@ -332,13 +347,19 @@ def _seen(result: Result | AllsourceError) -> Answer:
         last, numbers = result.last_number, [event.tag_number for event in found]
     else:
         last, numbers = result.current_version, [event.version for event in found]
-    if numbers != list(range(1, last + 1)) or (result.next_from and not isinstance(result, PartitionPage)):
-        raise Violation("a page is whole", f"{numbers} of {result} that ends at {last}")
-    return _events(found)
-
-
-def _events(found: Sequence[Event]) -> ReadOutcome:
-    return ReadOutcome(tuple(event.id for event in found), tuple(event.tag_number for event in found))
+    by_number = dict(zip(numbers, found, strict=True))
+    if (
+        numbers != [number for number in range(1, last + 1) if number in by_number]
+        or len(found) + result.deleted != last
+        or (result.next_from and not isinstance(result, PartitionPage))
+    ):
+        raise Violation("a page is whole", f"{numbers} and {result.deleted} deleted events of {last}")
+    events = [by_number.get(number) for number in range(1, last + 1)]
+    return ReadOutcome(
+        tuple([event.id if event else None for event in events]),
+        tuple([event.tag_number if event else 0 for event in events]),
+        blank=tuple([number for number, event in by_number.items() if event.erased]),
+    )
 
 
 class _Links:

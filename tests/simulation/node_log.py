@@ -1,16 +1,15 @@
-"""The storage reads that the real node code needs, served from the simulated disk's indexes."""
+"""The part of `Storage` that the real node code and scavenging need, on the simulated disk."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 from allsource.storage.interface import INDEX_MAX, Refusal
 from allsource.storage.model.entry import Entry, Place
-from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.errors import DiskFull, Unavailable
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice, TagHead, TagSlice
-from allsource.storage.model.partition import tag_of
-from tests.simulation.disk import IndexedEvent
+from tests.simulation.disk import Rewrite
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -23,26 +22,36 @@ class NodeLog:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
+        self.partition_count = node.plan.partitions
 
     def pressure(self) -> Refusal | None:
         return Refusal(DiskFull, "no room") if self._node.is_full else None
 
+    @property
+    def has_deletions(self) -> bool:
+        return self._node.disk.has_deletions
+
     def head(self, partition: int, stream: str) -> StreamHead | None:
-        events = self._node.disk.index[partition].streams.get(stream)
-        if not events:
+        slices = self._node.disk.index[partition].slices.get(stream)
+        if not slices:
             return None
-        first, last = self.entries_at(partition, [events[0].index, events[-1].index])
-        return StreamHead(len(events), last.index, first.timestamp_us, last.timestamp_us)
+        first, last = slices[0], slices[-1]
+        return StreamHead(
+            last.first_version + last.count - 1, last.index, first.timestamp_us, last.timestamp_us
+        )
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
-        number, index = self._node.disk.index[partition].tag(tag)
-        return TagHead(number, index) if number else None
+        slices = self._node.disk.index[partition].tag_slices.get(tag)
+        return TagHead(slices[-1].first_number + slices[-1].count - 1, slices[-1].index) if slices else None
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:
         return self._node.disk.index[partition].mark(name, index_max)
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
-        return self._node.disk.index[partition].appends.get(first_event_id)
+        place = self._node.disk.index[partition].appends.get(first_event_id)
+        if place is None and first_event_id in self._node.invariants.window.expired:
+            raise Unavailable("no request outlives the deduplication window")
+        return place
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
         return [self._node.disk.view[partition].entries[index - 1] for index in indexes]
@@ -57,29 +66,21 @@ class NodeLog:
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]:
-        events = self._node.disk.index[partition].streams.get(stream, [])
-        found = [
-            StreamSlice(part.first_version, part.count, entry.index, number, entry.timestamp_us)
-            for entry in self._holding(partition, events)
-            for number, part in enumerate(entry.parts)
-            if part.stream == stream
-        ]
+        found = self._node.disk.index[partition].slices.get(stream, [])
         return _wanted(found, from_version, forward)[:slices_max]
 
     def tag_slices(
         self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
     ) -> list[TagSlice]:
-        events = self._node.disk.index[partition].tags.get(tag, [])
-        found = [
-            TagSlice(part.first_tag_number, part.count, entry.index, number)
-            for entry in self._holding(partition, events)
-            for number, part in enumerate(entry.parts)
-            if tag_of(part.stream) == tag
-        ]
+        found = self._node.disk.index[partition].tag_slices.get(tag, [])
         return _wanted(found, from_number, forward)[:slices_max]
 
-    def _holding(self, partition: int, events: Sequence[IndexedEvent]) -> list[Entry]:
-        return self.entries_at(partition, list(dict.fromkeys(event.index for event in events)))
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
+        self._node.invariants.rewriting(self._node, partition, entries)
+        self._node.disk.rewrite(Rewrite(partition, tuple(entries), dict(meta)))
+
+    def get_meta(self, key: str) -> bytes | None:
+        return next((one.meta[key] for one in self._node.disk.view.values() if key in one.meta), None)
 
 
 def _wanted(slices: Sequence[S], number: int, forward: bool) -> list[S]:

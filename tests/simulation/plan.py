@@ -125,6 +125,9 @@ class LoadPlan:
     """Fraction of appends that expect a tag number, if their streams have a tag."""
     marks: float = 0.2
     """Fraction of appends that move marks. One in three of those does nothing else."""
+    deletions: float = 0.0
+    """Fraction of writes that truncate, delete or erase. If there are any, all replicas scavenge too (real
+    node code only)."""
     wrong_node: float = 0.1
     timeout_us: int = 400 * MILLISECOND
     attempts: int = 8

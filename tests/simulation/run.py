@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import subprocess
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -33,6 +34,8 @@ class Outcome:
     recovery_us: int
     gap_us: int
     """The longest time in phase one for which a connected majority took no writes."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """See `Invariants.counts`."""
 
     @property
     def failed(self) -> bool:
@@ -54,7 +57,8 @@ def _run(simulation: Simulation) -> Outcome:
         simulation.run()
     except Exception as error:  # a KeyError in the core is this schedule's failure too
         return Outcome(seed, f"{type(error).__name__}: {error}{_where(error)}", 0, 0)
-    return Outcome(seed, "", simulation.recovery_us, simulation.availability.longest_gap_us)
+    gap_us = simulation.availability.longest_gap_us
+    return Outcome(seed, "", simulation.recovery_us, gap_us, simulation.invariants.counts)
 
 
 def _where(error: Exception) -> str:
@@ -67,7 +71,7 @@ def _where(error: Exception) -> str:
 
 def plan_of(seed: int, mutant: str = "", theme: str = "") -> Plan:
     """The plan for a seed. For a mutant, it uses the theme that targets the mutant."""
-    return draw_plan(seed, theme or (MUTANTS[mutant].theme if mutant else ""))
+    return draw_plan(seed, theme or (MUTANTS[mutant].theme if mutant else ""), may_delete=not mutant)
 
 
 def run_seed(seed: int, mutant: str = "", theme: str = "") -> Outcome:

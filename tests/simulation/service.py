@@ -24,6 +24,7 @@ from tests.simulation.history import (
     WHOLE_PARTITION,
     AppendOperation,
     Conflict,
+    Denied,
     MarkNotMoved,
     Placed,
     ReadOperation,
@@ -52,12 +53,14 @@ class IdsInUse(NamedTuple):
 class ReadOutcome(NamedTuple):
     """What a read returned: event ids in order, with their numbers; or a mark: `(generation, position)`."""
 
-    ids: tuple[bytes, ...] = ()
+    ids: tuple[bytes | None, ...] = ()
     numbers: tuple[int, ...] = ()
     mark: tuple[int, int] = (0, 0)
+    blank: tuple[int, ...] = ()
+    gone: str = ""
 
 
-Answer = Placed | Conflict | MarkNotMoved | IdsInUse | Redirect | Lost | ReadOutcome
+Answer = Placed | Conflict | MarkNotMoved | Denied | IdsInUse | Redirect | Lost | ReadOutcome
 
 
 Reply = Callable[[Answer], None]

@@ -16,6 +16,7 @@ from unittest import mock
 
 import allsource.cluster.consensus.log as log_module
 import allsource.node.requests.write.pending as lanes_module
+import allsource.storage.model.scavenge as scavenge_module
 from allsource.cluster.consensus.leadership import STUCK_SUSPICIONS_MAX
 from allsource.cluster.membership.placement import owners, replica_sets
 from tests.simulation.availability import Availability
@@ -30,6 +31,7 @@ from tests.simulation.network import BEAT, BOTH, DATA, Network
 from tests.simulation.node import NodeComponents, SimNode
 from tests.simulation.operator import Operator
 from tests.simulation.plan import Plan, stream_of
+from tests.simulation.scavenging import STEP_BYTES, Scavenger
 from tests.simulation.subscribers import STUCK_US, Subscriber
 from tests.simulation.workers import GIVEN_UP_US, WorkGroup, in_virtual_time
 from tests.simulation.world import World
@@ -95,6 +97,7 @@ class Simulation:
             if plan.workers and follows
             else None
         )
+        self.scavengers = [Scavenger(node) for node in self.nodes] if plan.load.deletions else []
         self.operator = Operator(self.world, plan, self.nodes, self.invariants) if plan.founders else None
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
         for node in self.nodes:
@@ -129,6 +132,7 @@ class Simulation:
         with (
             mock.patch.object(log_module, "TAIL_BYTES_MAX", self.plan.tail_bytes),
             mock.patch.object(lanes_module, "GROUP_APPENDS_MAX", self.plan.group_max),
+            mock.patch.object(scavenge_module, "STEP_BYTES", STEP_BYTES),
             in_virtual_time(self.plan.seed),
         ):
             try:
@@ -160,6 +164,8 @@ class Simulation:
             client.start()
         for subscriber in self.subscribers:
             subscriber.start()
+        for scavenger in self.scavengers:
+            scavenger.start()
         if self.workers is not None:
             self.workers.start()
         self.faults.schedule()
@@ -369,10 +375,19 @@ class Simulation:
         if self.workers is not None:
             self._demand_that_all_is_handled(self.workers)
         self._wait("all replicas are equal", self._replicas_agree)
+        if self.scavengers:
+            self._demand_that_data_is_removed()
         self._demand_that_news_arrives(1)
         for subscriber in self.subscribers:
             subscriber.stop()
         self._wait("nothing waits any more", lambda: not any(node.waiting() for node in self._here()))
+
+    def _demand_that_data_is_removed(self) -> None:
+        """Every replica can remove all deleted data, and the streams still read the same."""
+        for node in self._here():
+            self.scavengers[node.number].finish()
+        readers = self._read_everything()
+        self._wait("every stream can be read again", lambda: all(o.outcome == OK for o in readers()))
 
     def _demand_that_all_is_handled(self, workers: WorkGroup) -> None:
         """With all nodes healthy, a consumer group handles every event, including parked ones."""

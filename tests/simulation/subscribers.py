@@ -19,9 +19,9 @@ from allsource.client.monitor import QUIET_S, SILENT_S
 from allsource.cluster.protocol.requests import Result
 from allsource.cluster.protocol.subscriptions import read_of, span_of
 from allsource.node.requests.read.long_polls import CUT_OFF_US, LOOK_US, PASSED_OVER_US
-from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, Unavailable
+from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, StreamDeleted, Unavailable
 from allsource.storage.model.subscriptions import Selection, Track
-from tests.simulation.history import Followed, History
+from tests.simulation.history import Followed, History, Skipped
 from tests.simulation.invariants import CommittedLog, Violation
 from tests.simulation.node_code import handler_of
 from tests.simulation.plan import SECOND, Plan, stream_of, tags_of
@@ -82,6 +82,8 @@ class Subscriber:
         self._life = 0
         self._attempt = 0
         self._stopped = False
+        self._has_ended = False
+        """Whether it was told that its stream is deleted forever."""
 
     def start(self) -> None:
         """Subscribe from the first event, indefinitely."""
@@ -108,7 +110,7 @@ class Subscriber:
 
     def has(self, number: int) -> bool:
         """Whether it has received everything up to this event."""
-        return self._told.next > number
+        return self._has_ended or self._told.next > number
 
     def pages_to(self, number: int) -> int:
         """The maximum number of responses that it needs to reach that event."""
@@ -120,7 +122,7 @@ class Subscriber:
     # -- asking
 
     def _ask(self) -> None:
-        if self._stopped:
+        if self._stopped or self._has_ended:
             return
         self._attempt += 1
         self._node = node = self._choose()
@@ -169,6 +171,11 @@ class Subscriber:
             return
         if answer is None or isinstance(answer, Unavailable | NotOwner):
             self._world.after(PAUSE_US, self._ask_again, attempt)
+        elif (
+            isinstance(answer, StreamDeleted)
+            and self._canonical.ledger.state(self._told.track.name).forever
+        ):
+            self._has_ended = True
         elif isinstance(answer, AllsourceError):
             raise Violation("a subscription goes on", f"{self}: {answer.code}: {answer.message}")
         else:
@@ -194,6 +201,8 @@ class Subscriber:
                 f"{self} is told up to {span.next - 1} of {self.newest()}",
             )
         told.events += [(told.track.number_of(event), event.id) for event in span.events]
+        if span.deleted:
+            told.skipped.append(Skipped(self._world.now, span.first, span.next, span.deleted))
         told.next = span.next
 
 

@@ -450,6 +450,68 @@ def _consumed(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _absences(plan: Plan, random: Random) -> Plan:
+    """Replicas are away while most events are deleted and scavenged, and then catch up over gaps, often
+    slowly. A leader that is cut off just after its election returns with a no-op where the others have a
+    gap (rule 43)."""
+    plan = replace(_one_group(plan, random), nodes=3, replication_factor=3, skew=(1.0,) * 3)
+    suspicion_us = plan.consensus.suspicion_us
+    faults: list[Fault] = []
+    for at_us in (2 * suspicion_us, 11 * suspicion_us):
+        if random.random() < 0.5:
+            faults += [
+                Fault("isolate_leader", at_us, 3 * suspicion_us // 2, (0,)),
+                Fault("isolate_at_election", at_us, 6 * suspicion_us, (0,)),
+            ]
+        else:
+            kind = random.choice(("crash", "isolate", "crash_leader"))
+            faults.append(Fault(kind, at_us, 4 * suspicion_us, (random.randrange(3),)))
+    faults += _scatter(plan, random, 4, ("crash_on_commit", "crash_leader", "pause_leader"), (0.1, 0.5))
+    load = replace(
+        _busy(plan, 4, 70),
+        deletions=0.3,
+        reads=0.3,
+        exact=0.1,
+        exact_tag=0.05,
+        streams=random.choice((1, 2)),
+        timeout_us=suspicion_us // 2,
+        attempts=random.choice((2, 8)),
+    )
+    return replace(
+        plan,
+        real_node=True,
+        consensus=replace(
+            plan.consensus,
+            append_bytes_max=random.choice((1, 300, 1 << 20)),
+            catch_up_bytes_per_s=random.choice((20_000, 32 << 20)),
+        ),
+        network=NetworkPlan(delay_us=random.choice((200, 3000)), give_up_us=suspicion_us // 2),
+        disk=DiskPlan(50, 300),
+        load=load,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_us)),
+    )
+
+
+def _deletion(plan: Plan, random: Random) -> Plan:
+    """Another theme in which clients also truncate, delete and erase, and replicas scavenge (rules 43 and
+    44)."""
+    shapes = (
+        _mixed,
+        _absences,
+        _members,
+        _exchanges,
+        _figure_8,
+        _two_leaders,
+        _old_messages,
+        _shell,
+        _followed,
+        _grouped,
+    )
+    plan = random.choices(shapes, (5, 4, 2, 2, 1, 1, 0.5, 1, 0.5, 0.5))[0](plan, random)
+    deletions = plan.load.deletions or random.choice((0.1, 0.3))
+    return replace(plan, real_node=True, load=replace(plan.load, deletions=deletions))
+
+
 def _one_group(plan: Plan, random: Random) -> Plan:
     """One partition on all of a few nodes, for twenty suspicion times."""
     nodes = random.choice((3, 3, 5))
@@ -516,5 +578,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "members": (2, _members),
     "exchanges": (1, _exchanges),
     "disasters": (0, _disasters),  # `draw` gives it every other seed of `members`
+    "deletion": (0, _deletion),  # `draw` gives it every fifth seed
+    "absences": (0, _absences),
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""
