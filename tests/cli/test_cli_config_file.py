@@ -63,7 +63,7 @@ def test_the_order_is_argument_variable_directory_example(capsys, monkeypatch):
     example, local, variable, argument = (
         found(f"{one}/allsource.yaml") for one in ("config", "local", "variable", "argument")
     )
-    Path("config/allsource.yaml").rename(DEFAULT_CONFIG)
+    Path("config", "allsource.yaml").rename(DEFAULT_CONFIG)
     assert found() == example
     LOCAL_CONFIG.symlink_to("local/allsource.yaml")
     monkeypatch.setenv(CONFIG_VARIABLE, "")
