@@ -46,6 +46,7 @@ _COMMANDS = {
     "certs": ("certs.command", "certs"),
     "users": ("users.command", "users"),
     "verify": ("verify", "verify"),
+    "backup": ("backup.command", "backup"),
     "checkpoint": ("checkpoint", "checkpoint"),
     "restore": ("restore", "restore"),
     "unsafe-recover": ("recover", "unsafe_recover"),

@@ -1,4 +1,4 @@
-"""Finds a consistent cut of a running cluster for `allsource checkpoint`. See `node.cut` for the method."""
+"""Finds a consistent cut of a running cluster, for checkpoints and backups (see `node.cut`)."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ class CutSearch(NamedTuple):
     """Why none was found."""
     outdated: frozenset[str]
     """The nodes whose release does not support cuts."""
+    leaders: tuple[str, ...] = ()
+    """For each partition, the node that reported its index."""
 
 
 class _Round(NamedTuple):
@@ -38,6 +40,7 @@ class _Round(NamedTuple):
     answered: dict[str, str]
     """The URL of each node that answered."""
     outdated: frozenset[str]
+    leaders: dict[int, str]
 
 
 async def find_cut(
@@ -58,7 +61,8 @@ async def find_cut(
             first = await _read(http, probe.answered, partitions, hold=True)
             second = await _read(http, first.answered, partitions, hold=False)
             if len(first.indexes) == partitions and first.indexes == second.indexes:
-                return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated)
+                leaders = tuple(first.leaders[p] for p in range(partitions))
+                return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated, leaders)
             failure = "in every attempt, a leader changed or appends could not be paused"
         attempts += 1
         is_hopeless = bool(missing) and (bool(probe.outdated) or not probe.answered)
@@ -78,7 +82,7 @@ async def _read(
     """Ask every node. `wait_s`: the time for a request that may have to open its connection."""
     timeout = aiohttp.ClientTimeout(total=max(wait_s, _RESPONSE_S))
     indexes: dict[int, int] = {}
-    answered, outdated = {}, set()
+    answered, outdated, leaders = {}, set(), {}
 
     async def ask(node: str, url: str) -> None:
         try:
@@ -91,10 +95,11 @@ async def _read(
         elif response.ok:
             answered[node] = url
             for partition, index in enumerate(body["commit_indexes"]):
-                if index is not None:  # after a leader change, two nodes may report it
-                    indexes[partition] = max(index, indexes.get(partition, 0))
+                # After a leader change, two nodes may report it.
+                if index is not None and index >= indexes.get(partition, 0):
+                    indexes[partition], leaders[partition] = index, node
 
     await ask_together(
         [ask(node, url) for node, url in urls.items()], lambda: len(indexes) == partitions, _RESPONSE_S
     )
-    return _Round(indexes, answered, frozenset(outdated))
+    return _Round(indexes, answered, frozenset(outdated), leaders)

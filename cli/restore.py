@@ -1,21 +1,27 @@
-"""`allsource restore`: creates a new cluster from the checkpoints of an old one."""
+"""`allsource restore`: creates a new cluster from a backup or the checkpoints of an old one."""
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import click
 from rich.console import Console
 from rich.progress import track
 
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
+from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
 from allsource.cli.numbers import ranges
 from allsource.cli.output import echo_json, note, say, shown, to_type
+from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.recovery import highest_copy, offset_above, restored
 from allsource.config.document import ConfigFault
@@ -26,13 +32,31 @@ from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
 from allsource.storage.model.forced import COPY_OFFSET
 from allsource.storage.model.restore_point import RestorePoint
-from allsource.storage.model.times import rfc3339
+from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
 from allsource.storage.platform import require_rocksdb
+
+
+class _Source(click.Path):
+    """A directory, or an S3 URL, which stays a string."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if str(value).startswith(S3) else super().convert(value, param, ctx)
+
+
+def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+    try:
+        return None if text is None else as_microseconds(read_time(text))
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not {TIME_FORMS}") from None
 
 
 @click.command()
 @click.argument(
-    "checkpoints", nargs=-1, required=True, type=click.Path(exists=True, file_okay=False, path_type=Path)
+    "checkpoints",
+    nargs=-1,
+    required=True,
+    metavar="DEST | CHECKPOINTS...",
+    type=_Source(exists=True, file_okay=False, path_type=Path),
 )
 @click.option(
     "--into",
@@ -47,20 +71,44 @@ from allsource.storage.platform import require_rocksdb
     multiple=True,
     metavar="ID",
     help="Restore only this node's data directory; repeatable. If the nodes run on separate machines,"
-    " run the command on each one with the same checkpoints.",
+    " run the command on each one with the same backup or checkpoints.",
+)
+@click.option("--backup", "backup_id", metavar="ID", help="Restore this backup in DEST, not the newest.")
+@click.option(
+    "--until",
+    "until_us",
+    metavar="TIME",
+    callback=_microseconds,
+    help="Restore only what a backup in DEST holds up to this time, such as 2026-01-31T12:00:00Z.",
+)
+@click.option(
+    "--undelete",
+    is_flag=True,
+    help="Accept that --until or --backup makes events readable that were deleted or erased later.",
 )
 @click.option(
     "--all-events",
     is_flag=True,
-    help="Also restore the events after the consistent cut. The partitions then end at different times.",
+    help="Also restore the checkpoints' events after the consistent cut. The partitions then end at"
+    " different times.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def restore(
-    checkpoints: tuple[Path, ...], file: Path, wanted: tuple[str, ...], all_events: bool, as_json: bool
+    checkpoints: tuple[Path | str, ...],
+    file: Path,
+    wanted: tuple[str, ...],
+    backup_id: str | None,
+    until_us: int | None,
+    undelete: bool,
+    all_events: bool,
+    as_json: bool,
 ) -> int:
-    """Restore checkpoints into a new cluster.
+    """Restore a backup or checkpoints into a new cluster.
 
-    Pass one checkpoint per node of the old cluster. The result is the old cluster at one instant, with
+    DEST is a directory or s3:// URL that `allsource backup` wrote to. The result is the old cluster at the
+    instant of its newest backup, or at the time --until.
+
+    Or pass one checkpoint per node of the old cluster. The result is the old cluster at one instant, with
     everything that was acknowledged before `allsource checkpoint` began, at the same versions and
     positions. If the checkpoints have no such consistent cut, each partition gets its longest log, and
     consumer groups are rewound to before the oldest checkpoint. The command reports which case applies.
@@ -70,16 +118,39 @@ def restore(
     users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster as usual.
     """
     require_rocksdb()
-    from allsource.storage.rocksdb.restoring import Place, Restoring
+    from allsource.cli.backup.restoring import BackupRestore
+    from allsource.storage.rocksdb.restoring import Place, Restore, Restoring
 
+    archive = _archive_in(checkpoints)
+    if archive is None and (backup_id is not None or until_us is not None or undelete):
+        raise click.UsageError(
+            "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
+        )
+    if archive is not None and all_events:
+        raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
     settings = load_settings(file)
     known = [node.id for node in settings.nodes]
     if unknown := sorted(set(wanted) - set(known)):
         raise click.UsageError(f"{file} has no node {unknown[0]!r}; it has {', '.join(known)}")
     places = [Place(node.id, node.data_dir) for node in settings.nodes if not wanted or node.id in wanted]
-    with Restoring(checkpoints, all_events=all_events) as restoring:
-        _check(settings, file, restoring.source)
-        founding, offset = founding_map(settings), offset_above(highest_copy(restoring.logs()))
+    ignored: dict[Path, list[int]] = {}
+    warnings: list[str] = []
+    restoring: Restore
+    with ExitStack() as undo:
+        if archive is None:
+            restoring = undo.enter_context(Restoring(list(map(Path, checkpoints)), all_events=all_events))
+            highest, ignored = highest_copy(restoring.logs()), restoring.ignored
+        else:
+            line = ProgressLine("restored")
+            undo.callback(line.end)
+            restoring = BackupRestore(
+                archive, backup_id=backup_id, until_us=until_us, undelete=undelete, progress=line.passed
+            )
+            highest, warnings, backup_id = restoring.highest_copy, restoring.warnings, restoring.manifest.id
+        _check(settings, file, restoring.source, "checkpoints" if archive is None else "backups")
+        for warning in warnings:
+            note(f"warning: {warning}")
+        founding, offset = founding_map(settings), offset_above(highest)
         voters, meta = restored(founding, offset).replicas, {COPY_OFFSET: b"%d" % offset}
         done = list(
             track(
@@ -87,7 +158,7 @@ def restore(
                 "restoring",
                 settings.partitions,
                 console=Console(stderr=True),
-                disable=not sys.stderr.isatty(),
+                disable=archive is not None or not sys.stderr.isatty(),
                 transient=True,
             )
         )
@@ -104,10 +175,11 @@ def restore(
                 "no_cut_because": point.no_cut or None,
                 "omitted_events": omitted,
                 "rewound_groups": rewound,
-                "ignored_replicas": {str(path): numbers for path, numbers in restoring.ignored.items()},
+                "ignored_replicas": {str(path): numbers for path, numbers in ignored.items()},
                 "before_start": obstacles,
                 "nodes": {place.node_id: str(place.path) for place in places},
                 "partitions": [one._asdict() for one in done],
+                **({} if archive is None else {"backup": backup_id, "warnings": warnings}),
             }
         )
     else:
@@ -115,14 +187,28 @@ def restore(
             f"restored {len(done)} partitions, {events:,} events into"
             f" {_listed([str(p.path) for p in places])}"
         )
-        for line in _guarantee(point, omitted, rewound):
-            say(line)
-        for path, numbers in restoring.ignored.items():
+        if archive is not None:
+            say(f"from backup {backup_id}; restore the nodes of other machines with --backup {backup_id}")
+        for text in _guarantee(point, omitted, rewound):
+            say(text)
+        for path, numbers in ignored.items():
             say(f"ignored in {path}: partition {ranges(numbers)}, whose log `unsafe-recover` had given up")
         if obstacles:
             note("\n  ".join(["warning: fix these files before you start the new cluster:", *obstacles]))
         say(f"start the new cluster: {to_type('launch', file)}")
     return 0
+
+
+def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
+    """The destination of backups that the arguments name; None if they name checkpoints."""
+    for one in sources:
+        if isinstance(one, str) or (
+            not (one / "FORMAT").exists() and any((one / name).is_dir() for name in (BACKUPS, UNFINISHED))
+        ):
+            if len(sources) > 1:
+                raise click.UsageError(f"{one} holds backups of a whole cluster; pass it alone")
+            return Archive(str(one))
+    return None
 
 
 def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
@@ -166,16 +252,16 @@ def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[st
                 yield f"{fault}. Copy the old cluster's users file there; its tokens stay valid."
 
 
-def _check(settings: Settings, file: Path, source: Format) -> None:
-    """Raise `UsageError` if these checkpoints cannot be restored into the cluster of FILE."""
+def _check(settings: Settings, file: Path, source: Format, what: str) -> None:
+    """Raise `UsageError` if these checkpoints or backups cannot be restored into the cluster of FILE."""
     if not settings.storage.traits.in_data_dir:
         raise click.UsageError(
-            f"{file} uses the storage backend {settings.storage.backend}; checkpoints can only be restored"
+            f"{file} uses the storage backend {settings.storage.backend}; {what} can only be restored"
             " to rocksdb"
         )
     if settings.partitions != source.partitions:
         raise click.UsageError(
-            f"the checkpoints have {source.partitions} partitions and {file} has {settings.partitions};"
+            f"the {what} have {source.partitions} partitions and {file} has {settings.partitions};"
             f" the number cannot change. Set `partitions: {source.partitions}` in the file"
         )
     if settings.cluster_id == source.cluster_id:

@@ -8,7 +8,8 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     participation      whether the node has joined its cluster, and who serves requests until then
     status             the node's view of the cluster, its readiness, and the data for its metrics
     loopback_watch     warns about host names that resolve to a loopback address
-    checkpoints        backups of the node's store
+    backups            serves the logs to `allsource backup`
+    checkpoints        copies of the node's store
     scavenging         starts a scavenge, and reports what still holds deleted data
     cut                the node's part in a consistent cut of all partitions, for checkpoints
     bootstrap/         founding and joining a cluster, and detecting stale data directories

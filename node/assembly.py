@@ -43,6 +43,7 @@ from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.users import User
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
+from allsource.node.backups import Backups
 from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.bootstrap.member_formats import MemberFormats
@@ -481,6 +482,7 @@ def _http_app(
         readiness=participation.waits_for,
         answered=instruments.http_answered,
         checkpoints=checkpoints,
+        backups=Backups(storage, lambda: participation.member, wall_us),
         secrets=secrets,
         controller=lambda: participation.member.controller if participation.member is not None else None,
         partitions=settings.partitions,

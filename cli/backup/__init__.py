@@ -1,1 +1,11 @@
-"""`allsource backup`: copies the logs of a running cluster to a directory or to S3."""
+"""`allsource backup`: copies the logs of a running cluster to a directory or to S3.
+
+    manifest     the files of a backup: segments, and the manifest that lists them
+    stores       files in a directory or in an S3 bucket
+    archive      the backups at one destination: lists, verifies and prunes them
+    copying      takes a backup
+    restoring    chooses a backup and a restore point, for `allsource restore`
+    command      the subcommands
+
+`copying` explains how a backup stays consistent, and `archive` how commands share a destination.
+"""

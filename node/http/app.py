@@ -18,6 +18,7 @@ from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.http.admission import Admission
+from allsource.node.http.backups import Backups, backup_routes
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
 from allsource.node.http.cluster import Controller, OldNodeCheck, cluster_routes
@@ -77,13 +78,14 @@ def make_app(
     insecure: InsecureCallers | None = None,
     counts_plain: bool = False,
     check_old_node: OldNodeCheck | None = None,
+    backups: Backups | None = None,
 ) -> web.Application:
     """Build the application.
 
     - `metrics_render` returns a body and its content type.
     - `readiness` returns one sentence for each thing that the node still waits for; none means ready.
     - `answered` is called with the status of each response.
-    - `checkpoints` enables `/v1/checkpoints`.
+    - `checkpoints` enables `/v1/checkpoints`, and `backups` enables `/v1/backup`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
     - `check_old_node` decides whether a node of release 103af6a may join.
     - `hosts` are the accepted `Host` names.
@@ -109,6 +111,8 @@ def make_app(
     ]
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)
+    if backups is not None:
+        routes += backup_routes(backups, secrets, partitions, audit)
     if secrets:
         routes += cluster_routes(secrets, controller, audit, check_old_node)
     routes += _own_routes(metrics_render, readiness)

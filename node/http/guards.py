@@ -43,7 +43,7 @@ class CrossSite(Rejected):
 
 
 class NotSigned(Rejected):
-    """A membership change was not signed with the cluster secret."""
+    """A membership change or a backup request was not signed with the cluster secret."""
 
     code = "not_signed"
 
@@ -127,14 +127,19 @@ def check_founding(meant: str, ours: str) -> None:
 
 
 def check_signed(
-    headers: Mapping[str, str], secrets: Iterable[str], method: str, target: str, body: bytes
+    headers: Mapping[str, str],
+    secrets: Iterable[str],
+    method: str,
+    target: str,
+    body: bytes,
+    what: str = "a membership change",
 ) -> None:
     """Raise `NotSigned` unless the request has a valid signature."""
     fault = fault_of(headers.get(SIGNATURE_HEADER, ""), secrets, method, target, body)
     if fault is not None:
         raise NotSigned(
-            f"a membership change must be signed with the cluster secret ({SIGNATURE_HEADER}), but "
-            f"{fault}. `allsource cluster` signs its requests with the secret in the config file"
+            f"{what} must be signed with the cluster secret ({SIGNATURE_HEADER}), but "
+            f"{fault}. `allsource` signs its requests with the secret in the config file"
         )
 
 

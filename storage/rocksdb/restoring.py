@@ -1,4 +1,4 @@
-"""Builds the data directories of a new cluster from the checkpoints of an old cluster's nodes.
+"""Builds the data directories of a new cluster from an old cluster's checkpoints, or from a backup.
 
 Committed entries are identical in every checkpoint that has them. Each log is copied up to the restore
 point (`model.restore_point`). Every record is verified first, and a corrupt one is taken from another
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import datetime
@@ -32,6 +33,7 @@ from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.restore_point import (
     GroupRewind,
     LogSummary,
+    RestorePoint,
     Source,
     choose_restore_point,
     moving_marks,
@@ -69,8 +71,99 @@ class _Copy(NamedTuple):
     term: int
 
 
-class Restoring:
-    """The restore of one cluster. Use it in a `with` statement, which releases the checkpoints."""
+class Restore(ABC):
+    """Writes the data directories of a new cluster. A subclass supplies the old cluster's logs."""
+
+    source: Format
+    """Describes the old cluster."""
+    origin: str
+    """Where the logs come from, for the record in each of them."""
+    point: RestorePoint
+
+    @abstractmethod
+    def _inputs(self) -> list[str]:
+        """Ids that identify what is restored from."""
+
+    @abstractmethod
+    def _term(self, partition: int) -> int:
+        """The newest term that the old partition is known to have reached."""
+
+    @abstractmethod
+    def _stored_events(self, partition: int) -> int:
+        """The number of committed events in the input, including those after the restore point."""
+
+    @abstractmethod
+    def _committed(self, partition: int) -> Iterator[list[Entry]]:
+        """The log up to the restore point, verified, in pieces."""
+
+    def run(
+        self,
+        places: Sequence[Place],
+        cluster_id: str,
+        replicas: Sequence[Sequence[str]],
+        *,
+        voters: Sequence[Sequence[str]] = (),
+        meta: Mapping[str, bytes] | None = None,
+    ) -> Iterator[Restored]:
+        """Create the data directories, and yield the result of each partition.
+
+        `replicas` lists the nodes of each partition. Nodes that are not in `places` are restored elsewhere,
+        from the same input. `voters` lists each partition's replica names, if they differ from the
+        node names. `meta` is stored in each directory.
+
+        Raises `StorageFault` or a subclass. No node can start from a directory until the iteration
+        completes.
+        """
+        check_empty([path for _, path in places], cluster_id)
+        with ExitStack() as undo:
+            targets: dict[str, RocksStorage] = {}
+            for node_id, path in places:
+                directory = claim_to_restore(path, cluster_id, node_id, self.source.partitions)
+                targets[node_id] = RocksStorage(directory)
+                undo.callback(targets[node_id].close)
+            for partition in range(self.source.partitions):
+                row = replicas[partition]
+                names = (voters or replicas)[partition]
+                local = [targets[node] for node in row if node in targets]
+                yield self._restore(partition, row, names, local) if local else Restored(partition, 0, row)
+            for target in targets.values():
+                target.put_meta({**(meta or {}), RESTORED: self._digest(cluster_id, replicas)})
+            for _, path in places:
+                restored(path)
+
+    def _digest(self, cluster_id: str, replicas: Sequence[Sequence[str]]) -> bytes:
+        """A digest of everything that decides the restored logs, of all partitions on all nodes."""
+        terms = [self._term(partition) for partition in range(self.source.partitions)]
+        point = self.point.ends, self.point.horizon_us
+        described = json.dumps([self._inputs(), point, terms, cluster_id, replicas])
+        return hashlib.sha256(described.encode()).hexdigest()[:32].encode()
+
+    def _restore(
+        self, partition: int, nodes: Sequence[str], voters: Sequence[str], targets: Sequence[RocksStorage]
+    ) -> Restored:
+        """Write a partition to those of its nodes that are restored here."""
+        rewind = GroupRewind(self.point.horizon_us)
+        for entries in self._committed(partition):
+            rewind.read(entries)
+            for target in targets:
+                target.write([PartitionWrite(partition, entries=entries)])
+        why = f"restored from {self.origin}"
+        term = self._term(partition)
+        marks = rewind.marks()
+        for target in targets:
+            state = target.load(partition)
+            state.hard = state.hard._replace(commit=state.last_index)
+            target.write([forced(state, voters, why, term=term, history=RESTORING_HISTORY)])
+            if marks:
+                target.write([moving_marks(target.load(partition), tuple(marks.values()))])
+            target.sync()
+        events = targets[0].load(partition).next_position - 1
+        stored = self._stored_events(partition)
+        return Restored(partition, events, nodes, max(0, stored - events), list(marks))
+
+
+class Restoring(Restore):
+    """A restore from checkpoints. Use it in a `with` statement, which releases them."""
 
     def __init__(self, checkpoints: Sequence[Path], *, all_events: bool = False) -> None:
         """Open the checkpoints, changing nothing. `all_events`: restore the events after a cut too. Raises
@@ -80,6 +173,7 @@ class Restoring:
         formats = dict(sorted(formats.items(), key=lambda item: (item[1].node_id, _id_of(item[1]))))
         self._checkpoint_ids = sorted({_id_of(found) for found in formats.values()})
         first, self.source = next(iter(formats.items()))
+        self.origin = f"checkpoints of {self.source.source}"
         for path, found in formats.items():
             if (found.cluster_id, found.partitions) != (self.source.cluster_id, self.source.partitions):
                 raise InvalidRequest(
@@ -141,73 +235,16 @@ class Restoring:
         """Every log that may be restored, as each checkpoint has it."""
         return [copy.storage.load(p) for p, copies in enumerate(self._copies) for copy in copies]
 
-    def run(
-        self,
-        places: Sequence[Place],
-        cluster_id: str,
-        replicas: Sequence[Sequence[str]],
-        *,
-        voters: Sequence[Sequence[str]] = (),
-        meta: Mapping[str, bytes] | None = None,
-    ) -> Iterator[Restored]:
-        """Create the data directories, and yield the result of each partition.
+    def _inputs(self) -> list[str]:
+        return self._checkpoint_ids
 
-        `replicas` lists the nodes of each partition. Nodes that are not in `places` are restored elsewhere,
-        from the same checkpoints. `voters` lists each partition's replica names, if they differ from the
-        node names. `meta` is stored in each directory.
+    def _term(self, partition: int) -> int:
+        return max(copy.term for copy in self._copies[partition])
 
-        Raises `StorageFault` or a subclass. No node can start from a directory until the iteration
-        completes.
-        """
-        check_empty([path for _, path in places], cluster_id)
-        with ExitStack() as undo:
-            targets: dict[str, RocksStorage] = {}
-            for node_id, path in places:
-                directory = claim_to_restore(path, cluster_id, node_id, self.source.partitions)
-                targets[node_id] = RocksStorage(directory)
-                undo.callback(targets[node_id].close)
-            for partition in range(self.source.partitions):
-                row = replicas[partition]
-                names = (voters or replicas)[partition]
-                local = [targets[node] for node in row if node in targets]
-                yield self._restore(partition, row, names, local) if local else Restored(partition, 0, row)
-            for target in targets.values():
-                target.put_meta({**(meta or {}), RESTORED: self._digest(cluster_id, replicas)})
-            for _, path in places:
-                restored(path)
-
-    def _digest(self, cluster_id: str, replicas: Sequence[Sequence[str]]) -> bytes:
-        """A digest of everything that decides the restored logs, of all partitions on all nodes."""
-        terms = [max(copy.term for copy in copies) for copies in self._copies]
-        point = self.point.ends, self.point.horizon_us
-        described = json.dumps([self._checkpoint_ids, point, terms, cluster_id, replicas])
-        return hashlib.sha256(described.encode()).hexdigest()[:32].encode()
-
-    def _restore(
-        self, partition: int, nodes: Sequence[str], voters: Sequence[str], targets: Sequence[RocksStorage]
-    ) -> Restored:
-        """Write a partition to those of its nodes that are restored here."""
-        rewind = GroupRewind(self.point.horizon_us)
-        for entries in self._committed(partition):
-            rewind.read(entries)
-            for target in targets:
-                target.write([PartitionWrite(partition, entries=entries)])
-        why = f"restored from checkpoints of {self.source.source}"
-        term = max(copy.term for copy in self._copies[partition])
-        marks = rewind.marks()
-        for target in targets:
-            state = target.load(partition)
-            state.hard = state.hard._replace(commit=state.last_index)
-            target.write([forced(state, voters, why, term=term, history=RESTORING_HISTORY)])
-            if marks:
-                target.write([moving_marks(target.load(partition), tuple(marks.values()))])
-            target.sync()
-        events = targets[0].load(partition).next_position - 1
-        stored = max(one.logs[partition].events for one in self._sources if partition in one.logs)
-        return Restored(partition, events, nodes, max(0, stored - events), list(marks))
+    def _stored_events(self, partition: int) -> int:
+        return max(one.logs[partition].events for one in self._sources if partition in one.logs)
 
     def _committed(self, partition: int) -> Iterator[list[Entry]]:
-        """The log up to the restore point, verified, in pieces."""
         end = self.point.ends[partition]
         copies = [copy._replace(commit=min(copy.commit, end)) for copy in self._copies[partition]]
         index, term, position = 1, 0, 1

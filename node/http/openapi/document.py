@@ -17,6 +17,7 @@ from allsource.node.http.callers import PROBES, ROLE_OF
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
 from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS
+from allsource.node.http.openapi.backups import BACKUPS
 from allsource.node.http.openapi.deletions import DELETIONS
 from allsource.node.http.openapi.errors import common_error_responses, error_schemas, refusals
 from allsource.node.http.openapi.operation import Answer, Operation, Parameter
@@ -28,7 +29,7 @@ from allsource.storage.model.append import MARKS_MAX
 
 PATH = "/v1/openapi.json"
 
-OPERATIONS: Mapping[str, Operation] = {**STREAMS, **DELETIONS, **MEMBERS, **CHECKPOINTS, **NODE}
+OPERATIONS: Mapping[str, Operation] = {**STREAMS, **DELETIONS, **MEMBERS, **CHECKPOINTS, **BACKUPS, **NODE}
 """Every route, by `METHOD /path`."""
 
 _REF = "#/components/schemas/{name}"

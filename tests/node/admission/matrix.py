@@ -229,6 +229,9 @@ ROUTES = [
     Route("POST /v1/cluster/remove", "/v1/cluster/remove", ADMIN, {}),
     Route("POST /v1/cluster/replace", "/v1/cluster/replace", ADMIN, {}),
     Route("POST /v1/cluster/join", "/v1/cluster/join", ADMIN, {}),
+    Route("POST /v1/backup/cut", "/v1/backup/cut", ADMIN, {"hold": False}),
+    Route("GET /v1/backup/logs/{partition}", "/v1/backup/logs/1", ADMIN),
+    Route("POST /v1/backup/done", "/v1/backup/done", ADMIN, {"age_s": 1}),
     Route("POST /v1/cut", "/v1/cut", OPS, {"hold": False}),
     Route("POST /v1/checkpoints", "/v1/checkpoints", OPS, {"name": "monday"}),
     Route("GET /v1/checkpoints", "/v1/checkpoints", OPS),
@@ -279,6 +282,8 @@ COMMANDS = [
     Command("groups parked billing", CONSUME_BILLING | OPS),
     Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is parked, so it only reads
     Command("groups delete billing --yes", CONSUME_BILLING),
+    Command("backup DEST", ADMIN),
+    Command("backup create DEST --full", ADMIN),
     Command("checkpoint", OPS),
     Command("checkpoint monday", OPS),
     Command("cluster status --config FILE", EVERYBODY),
@@ -293,7 +298,7 @@ WITH_FILES_ALONE = frozenset(
     {
         *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
-        *("init", "compile"),
+        *("init", "compile", "backup list", "backup verify", "backup prune"),
         *("certs init", "certs node", "certs client"),
         *("certs new-authority", "certs drop-authority", "certs check"),
         *("users add", "users rotate", "users remove", "users list", "users check"),

@@ -62,7 +62,7 @@ class Shop:
                 client.append(stream, NewEvent.json("T", 1))
             client.group("billing").pause()
             cluster_id = client.cluster()["cluster_id"]
-        self._files = {word: folder / word for word in ("FILE", "ORDERS", "LINES", "NEW", "token")}
+        self._files = {word: folder / word for word in ("FILE", "ORDERS", "LINES", "NEW", "DEST", "token")}
         port, http_port = (int(one.rpartition(":")[2]) for one in (node.address, node.http))
         self._files["FILE"].write_text(
             FILE.format(cluster_id=cluster_id, port=port, http_port=http_port), encoding="utf-8"

@@ -15,6 +15,7 @@ import allsource.node.daemon  # loads every error that a node can raise
 from allsource.cluster.protocol.requests import TYPES_MAX
 from allsource.config.schema import Limits
 from allsource.node.http.app import make_app
+from allsource.node.http.backups import LogPage
 from allsource.node.http.errors import status_of
 from allsource.node.http.streams import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
@@ -63,6 +64,15 @@ class _Checkpoints:
         return {"name": name}
 
 
+class _Backups(_Checkpoints):
+    """A stub with empty logs, which enables the backup routes."""
+
+    def page(self, partition: int, first: int, last: int) -> LogPage:
+        return LogPage([], 0, (), 0)
+
+    def completed(self, age_s: float) -> None: ...
+
+
 def http_app() -> Any:
     return make_app(
         ToyService(),
@@ -70,6 +80,7 @@ def http_app() -> Any:
         metrics_render=lambda: (b"", "text/plain"),
         readiness=list,
         checkpoints=_Checkpoints(),
+        backups=_Backups(),
         secrets=("the nodes' key",),
     )
 
@@ -130,7 +141,8 @@ ROUTES = [route for route in sections() if "/v1" in route]
 WAITING = [
     route
     for route in ROUTES
-    if route != "GET /v1" and not re.search("checkpoints|/cut|cluster/|subscribe|openapi|asyncapi", route)
+    if route != "GET /v1"
+    and not re.search("backup/|checkpoints|/cut|cluster/|subscribe|openapi|asyncapi", route)
 ]
 """The routes that use their timeout."""
 

@@ -1,0 +1,168 @@
+"""The backups at one destination.
+
+Several commands can use a destination at once, without a lock. Files never change, so only `prune` can harm
+another command. It removes manifests first and reads the remaining ones afterwards. A backup writes its
+manifest first, and checks afterwards that nothing it depends on is due for removal (`copying`). So at least
+one of the two sees the other.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from secrets import token_hex
+from typing import NamedTuple
+
+from allsource.cli.backup.manifest import (
+    BACKUPS,
+    ID,
+    SEGMENTS,
+    UNFINISHED,
+    Manifest,
+    Segment,
+    decode_manifest,
+    decode_segment,
+    encode_manifest,
+)
+from allsource.cli.backup.stores import open_store
+from allsource.storage.model.entry import Entry
+from allsource.storage.model.errors import Corrupt, InvalidRequest
+
+_MANIFEST = re.compile(rf"\w+/({ID})\.json")
+_SEGMENT = re.compile(rf"{SEGMENTS}/\.?({ID})-[0-9]+-[0-9]+\.log(\.\w+)?")
+"""Also matches the temporary file that a killed command leaves."""
+
+
+class Pruning(NamedTuple):
+    """What `prune` removes."""
+
+    backups: list[str]
+    unfinished: list[str]
+    files: dict[str, int]
+    """The segments, with their sizes."""
+
+
+class Archive:
+    """Reads and writes manifests and segments. The methods block, and raise `OSError`."""
+
+    def __init__(self, destination: str) -> None:
+        self.destination = destination
+        self.store = open_store(destination)
+
+    # -- manifests
+
+    def ids(self, folder: str = BACKUPS) -> list[str]:
+        """The ids of the manifests in `BACKUPS` or `UNFINISHED`, oldest first."""
+        return sorted(found[1] for name in self.store.sizes(folder) if (found := _MANIFEST.fullmatch(name)))
+
+    def complete(self, wanted: str | None = None) -> list[str]:
+        """The ids of the complete backups. Raises `InvalidRequest` if there is none, or not `wanted`."""
+        ids = self.ids()
+        if not ids:
+            raise InvalidRequest(f"{self.destination} holds no complete backup")
+        if wanted is not None and wanted not in ids:
+            raise InvalidRequest(
+                f"{self.destination} holds no backup {wanted!r}; `allsource backup list` shows the ids"
+            )
+        return ids
+
+    def history(self) -> list[tuple[str, str]]:
+        """The id and the folder of every manifest, oldest first."""
+        folders = {one: folder for folder in (UNFINISHED, BACKUPS) for one in self.ids(folder)}
+        return sorted(folders.items())
+
+    def manifest(self, backup_id: str, folder: str = BACKUPS) -> Manifest:
+        """Raises `Corrupt`."""
+        name = f"{folder}/{backup_id}.json"
+        return decode_manifest(name, self.store.read(name))
+
+    def save(self, manifest: Manifest, folder: str) -> None:
+        """Write a manifest."""
+        self.store.write(f"{folder}/{manifest.id}.json", encode_manifest(manifest))
+
+    def discard(self, backup_id: str, folder: str) -> None:
+        """Remove a manifest."""
+        self.store.remove(f"{folder}/{backup_id}.json")
+
+    # -- segments
+
+    def entries(self, segment: Segment) -> Iterator[Entry]:
+        """The verified entries of a segment. Raises `Corrupt`."""
+        try:
+            return decode_segment(segment, self.store.read(segment.name))
+        except FileNotFoundError:
+            raise Corrupt(f"{segment.name} is missing") from None
+
+    def check_present(self, segments: Iterable[Segment], advice: str) -> None:
+        """Raise `Corrupt` unless each segment exists and has its size. This reads none of them."""
+        sizes = self.store.sizes(SEGMENTS)
+        for segment in segments:
+            if sizes.get(segment.name) != segment.size:
+                fault = "has the wrong size" if segment.name in sizes else "is missing"
+                raise Corrupt(f"{segment.name} in {self.destination} {fault}; {advice}")
+
+    def verify(self, ids: Iterable[str], progress: Callable[[int, float], None]) -> dict[str, list[str]]:
+        """Read everything that these backups need, and return the faults of each. `progress` receives the
+        number of events in each segment, and the completed fraction."""
+        faults: dict[str, list[str]] = {}
+        users: dict[Segment, list[str]] = {}
+        for backup_id in ids:
+            faults[backup_id] = []
+            try:
+                for segment in self.manifest(backup_id).segments():
+                    users.setdefault(segment, []).append(backup_id)
+            except Corrupt as error:
+                faults[backup_id].append(error.message)
+        for number, (segment, backups) in enumerate(users.items(), 1):
+            try:
+                progress(sum(entry.count for entry in self.entries(segment)), number / len(users))
+            except Corrupt as error:
+                for backup_id in backups:
+                    faults[backup_id].append(error.message)
+        return faults
+
+    # -- pruning
+
+    def plan_pruning(self, keep: int) -> Pruning:
+        """What keeping only the newest `keep` backups removes. Raises `Corrupt` if one of those lacks a
+        file. An unfinished backup goes once a later one is complete."""
+        ids = self.complete()
+        for backup_id in ids[-keep:]:
+            advice = "nothing was removed. Take a backup with --full, and keep only that"
+            self.check_present(self.manifest(backup_id).segments(), advice)
+        backups, unfinished = ids[:-keep], [one for one in self.ids(UNFINISHED) if one <= ids[-1]]
+        return Pruning(backups, unfinished, self._unused(backups, unfinished))
+
+    def prune(self, plan: Pruning) -> Pruning:
+        """Carry out a plan, and return what was removed."""
+        for folder, ids in ((BACKUPS, plan.backups), (UNFINISHED, plan.unfinished)):
+            for backup_id in ids:
+                self.discard(backup_id, folder)
+        files = self._unused((), ())
+        for name in files:
+            self.store.remove(name)
+        return plan._replace(files=files)
+
+    def _unused(self, backups: Collection[str], unfinished: Collection[str]) -> dict[str, int]:
+        """The segments that nothing needs but these manifests. The order of the listings matters: a backup
+        creates its unfinished manifest, then segments, then its manifest, and then removes the first."""
+        sizes = self.store.sizes(SEGMENTS)
+        running = [one for one in self.ids(UNFINISHED) if one not in unfinished]
+        used: set[str] = set()
+        for backup_id in running:
+            with suppress(FileNotFoundError):
+                used.update(one.name for one in self.manifest(backup_id, UNFINISHED).segments())
+        for backup_id in self.ids():
+            if backup_id not in backups:
+                used.update(one.name for one in self.manifest(backup_id).segments())
+        return {
+            name: size
+            for name, size in sizes.items()
+            if name not in used and (found := _SEGMENT.fullmatch(name)) and found[1] not in running
+        }
+
+
+def id_after(newest: str | None) -> str:
+    """A new id that sorts after `newest`."""
+    return f"{int(newest.partition('-')[0]) + 1 if newest else 1:08d}-{token_hex(4)}"

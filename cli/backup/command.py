@@ -1,0 +1,196 @@
+"""`allsource backup` and its subcommands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import click
+
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.copying import take_backup
+from allsource.cli.backup.manifest import BACKUPS, Manifest
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo_json, echo_table, note, require_terminal, say
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.progress import ProgressLine
+from allsource.storage.model.errors import Corrupt
+
+_destination = click.argument("destination", metavar="DEST")
+_as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+class _CreateByDefault(click.Group):
+    """Runs `create` unless the first argument names a subcommand."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args and args[0] not in (*self.commands, *ctx.help_option_names):
+            args = ["create", *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=_CreateByDefault)
+def backup() -> None:
+    """Back up a running cluster to a directory or to S3.
+
+    `allsource backup DEST` is short for `allsource backup create DEST`. DEST is a directory or
+    s3://BUCKET/PREFIX. S3 needs the extra `s3`, and takes its credentials and endpoint from the usual
+    places, such as $AWS_PROFILE and $AWS_ENDPOINT_URL. `allsource restore DEST` builds a new cluster from a
+    backup.
+    """
+
+
+@backup.command()
+@target_options
+@_destination
+@click.option("--full", is_flag=True, help="Copy everything again, and depend on no earlier backup.")
+@_as_json
+def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
+    """Take a backup while the cluster serves.
+
+    The backup is the cluster at one instant, with everything that was acknowledged before the command
+    began: events, marks, consumer groups and retention policies. The command copies only what DEST lacks,
+    so running it again also resumes an interrupted backup. It needs the role `admin`, or the cluster secret
+    in the config file.
+
+    DEST keeps the bytes of events that were deleted after it received them. To remove those, run `allsource
+    scavenge --wait`, take a backup with --full, and then run `allsource backup prune`.
+    """
+    archive = Archive(destination)
+    with showing("copied") as line:
+        taken = run_loop(take_backup(target, archive, full=full, progress=line.passed))
+    facts = _facts(taken.manifest)
+    if as_json:
+        echo_json({**facts, "copied_bytes": taken.copied_bytes, "resumed": taken.resumed})
+    else:
+        say(
+            f"backup {facts['id']} is complete: {facts['events']:,} events, {_mib(facts['size_bytes'])} MiB"
+            f" in {destination}, of which {_mib(taken.copied_bytes)} MiB were copied now"
+        )
+    return 0
+
+
+@backup.command("list")
+@_destination
+@_as_json
+def list_backups(destination: str, as_json: bool) -> int:
+    """List the backups in DEST, oldest first.
+
+    The backups of one chain share files. A chain begins with a full backup. The size counts everything that
+    a restore of the backup reads.
+    """
+    archive, found = Archive(destination), list[dict[str, Any]]()
+    for backup_id, folder in archive.history():
+        try:
+            state = "complete" if folder == BACKUPS else "unfinished"
+            found.append({**_facts(archive.manifest(backup_id, folder)), "state": state})
+        except Corrupt:
+            found.append({"id": backup_id, "state": "damaged"})
+        except FileNotFoundError:  # another command has just completed or removed it
+            continue
+    if as_json:
+        echo_json({"backups": found})
+    elif found:
+        echo_table(
+            "", ("backup", "state", "taken", "cluster", "chain", "events", "MiB"), list(map(_row, found))
+        )
+    else:
+        say(f"{destination} holds no backup")
+    return 0
+
+
+@backup.command()
+@_destination
+@click.option("--backup", "wanted", metavar="ID", help="Verify only this backup.")
+@_as_json
+def verify(destination: str, wanted: str | None, as_json: bool) -> int:
+    """Read every file of the backups in DEST, and check it.
+
+    The exit status is 1 if a file is missing or damaged. Take a backup with --full then, because later
+    incremental backups would depend on that file.
+    """
+    archive = Archive(destination)
+    ids = archive.complete(wanted)
+    with showing("verified") as line:
+        faults = archive.verify([wanted] if wanted else ids, line.passed)
+    is_intact = not any(faults.values())
+    if as_json:
+        echo_json({"ok": is_intact, "backups": [{"id": one, "faults": faults[one]} for one in faults]})
+    else:
+        for backup_id, found in faults.items():
+            say(f"backup {backup_id} is {'damaged: ' + '; '.join(found) if found else 'intact'}")
+    return int(not is_intact)
+
+
+@backup.command()
+@_destination
+@click.option(
+    "--keep",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="How many of the newest backups to keep.",
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be removed, and remove nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@_as_json
+def prune(destination: str, keep: int, dry_run: bool, yes: bool, as_json: bool) -> int:
+    """Remove old backups from DEST, and the files that only they need.
+
+    An incremental backup needs the files of the earlier backups in its chain. So space is freed, and
+    deleted events leave DEST, only when a whole chain goes. Take a backup with --full to begin a new chain.
+    """
+    archive = Archive(destination)
+    plan = archive.plan_pruning(keep)
+
+    def summary() -> str:
+        return (
+            f"{len(plan.backups)} complete and {len(plan.unfinished)} unfinished backups, and"
+            f" {len(plan.files):,} files with {_mib(sum(plan.files.values()))} MiB"
+        )
+
+    if any(plan) and not dry_run:
+        if not yes:
+            note(f"this removes {summary()}")
+            require_terminal("pass --yes to proceed")
+            click.confirm("Remove them?", abort=True, err=True)
+        plan = archive.prune(plan)
+    if as_json:
+        sizes = {"files": len(plan.files), "size_bytes": sum(plan.files.values())}
+        echo_json({"dry_run": dry_run, "backups": plan.backups, "unfinished": plan.unfinished, **sizes})
+    else:
+        say(f"{'would remove' if dry_run else 'removed'} {summary()}")
+    return 0
+
+
+@contextmanager
+def showing(doing: str) -> Iterator[ProgressLine]:
+    """A progress line that is erased at the end."""
+    line = ProgressLine(doing)
+    try:
+        yield line
+    finally:
+        line.end()
+
+
+def _facts(manifest: Manifest) -> dict[str, Any]:
+    return {
+        "id": manifest.id,
+        "taken": manifest.taken or None,
+        "cluster": manifest.cluster,
+        "cluster_id": manifest.cluster_id,
+        "chain": manifest.chain,
+        "events": manifest.events,
+        "size_bytes": sum(segment.size for segment in manifest.segments()),
+    }
+
+
+def _row(facts: dict[str, Any]) -> list[str]:
+    names = [facts.get(key) or "" for key in ("id", "state", "taken", "cluster", "chain")]
+    return [*names, f"{facts.get('events', 0):,}", _mib(facts.get("size_bytes", 0))]
+
+
+def _mib(size: int) -> str:
+    return f"{size / (1 << 20):,.1f}"

@@ -1,0 +1,360 @@
+"""Takes a backup: copies each partition's log from its leader, up to a consistent cut.
+
+The copy proceeds in rounds. Each round finds a cut, and extends every log to it. The backup is complete
+after a round in which every leader answered and no copied record was scavenged as of an index after the
+cut. Such a record may lack a mark or an event because of a later record, which the copy must then include.
+A failed node, an interrupted command and an incremental backup are all just another round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from typing import NamedTuple
+
+import aiohttp
+import click
+import msgspec
+
+from allsource.cli.backup.archive import Archive, id_after
+from allsource.cli.backup.manifest import (
+    BACKUPS,
+    UNFINISHED,
+    LogEnd,
+    Manifest,
+    Segment,
+    encode_segment,
+    may_be_rewritten,
+)
+from allsource.cli.control.status import ClusterStatus
+from allsource.cli.cut import find_cut
+from allsource.cli.output import note
+from allsource.cli.targets import Target
+from allsource.cluster.sockets.http import why_no_response
+from allsource.node.http.backups import LogPage
+from allsource.storage.model.entry import GAP, Entry, decode_entry, make_gap
+from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
+from allsource.storage.model.history import history_at
+from allsource.storage.model.times import rfc3339
+
+SEGMENT_BYTES = 16 << 20
+PARTITIONS_AT_ONCE = 4
+SAVE_INTERVAL_S = 5.0
+"""How much work a killed command may lose."""
+STALLED_ROUNDS_MAX = 6
+"""The command gives up after this many consecutive rounds that fail and copy nothing."""
+ROUNDS_MAX = 100
+PAUSE_S = 0.5
+_NO_RESPONSE = (aiohttp.ClientError, TimeoutError, OSError)
+_TAKE_FULL = "take a backup with --full"
+
+
+class Taken(NamedTuple):
+    """The result of `take_backup`."""
+
+    manifest: Manifest
+    copied_bytes: int
+    resumed: bool
+
+
+class _NodeFailed(Exception):
+    """A node cannot serve a partition now. The next round reads from the leader at that time."""
+
+
+async def take_backup(
+    target: Target, archive: Archive, *, full: bool, progress: Callable[[int, float | None], None]
+) -> Taken:
+    """Add a backup to the archive. `progress` receives the number of events in each page, and the completed
+    fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next call."""
+    async with target.connect() as client:
+        described = await client.cluster()
+    status = ClusterStatus.read(described)
+    timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
+    async with target.web.session(timeout, status.founding_id) as http:
+        nodes = _Nodes(http, target, status)
+        await nodes.check_access()
+        logs: list[list[Segment]] = [[] for _ in status.partitions]
+        empty = Manifest("", status.cluster, described["cluster_id"], status.founding_id, "", "", logs)
+        manifest, resumed = await asyncio.to_thread(_begin, archive, empty, full=full)
+        copy = _Copy(nodes, archive, manifest, progress)
+        try:
+            cut_at = await copy.run()
+        except BaseException:
+            with suppress(OSError):
+                await copy.suspend()
+            raise
+        manifest = await asyncio.to_thread(_finish, archive, manifest, resumed)
+        await nodes.report(time.monotonic() - cut_at)
+        return Taken(manifest, copy.copied_bytes, bool(resumed))
+
+
+def _begin(archive: Archive, empty: Manifest, *, full: bool) -> tuple[Manifest, str]:
+    """Store the unfinished manifest of a new backup, which continues the newest one unless `full`. Also
+    returns the id of that one if it is unfinished."""
+    while True:
+        history = archive.history()
+        backup_id = id_after(history[-1][0] if history else None)
+        manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
+        _check_same_cluster(archive, manifest)
+        if full or not history:
+            archive.save(manifest, UNFINISHED)
+            return manifest, ""
+        try:
+            base = archive.manifest(*history[-1])
+        except FileNotFoundError:  # another command has just completed or removed it
+            continue
+        except Corrupt as error:
+            raise Corrupt(f"{error.message}; {_TAKE_FULL}") from None
+        if not base.is_of(manifest.cluster_id, manifest.founding_id):
+            raise _another_cluster(archive, base)
+        archive.check_present(base.segments(), _TAKE_FULL)
+        manifest.chain, manifest.logs = base.chain, base.logs
+        archive.save(manifest, UNFINISHED)
+        if base.id in dict(archive.history()):  # so a `prune` that removes it sees this manifest
+            return manifest, base.id if history[-1][1] == UNFINISHED else ""
+        archive.discard(backup_id, UNFINISHED)
+
+
+def _finish(archive: Archive, manifest: Manifest, resumed: str) -> Manifest:
+    """Make the backup complete, and return it or the one that has overtaken it."""
+    _check_same_cluster(archive, manifest)
+    if _newest(archive) < manifest.id:
+        archive.check_present(manifest.segments(), _TAKE_FULL)
+        archive.save(manifest, BACKUPS)
+    if (newest := _newest(archive)) > manifest.id:  # so `prune` may have removed this one's segments
+        archive.discard(manifest.id, BACKUPS)
+        later = archive.manifest(newest)
+    else:
+        later = manifest
+    for backup_id in filter(None, (manifest.id, resumed)):
+        archive.discard(backup_id, UNFINISHED)
+    if later.chain < manifest.chain:
+        raise Unavailable(f"the incremental backup {newest} ran at the same time; {_TAKE_FULL} again")
+    return later
+
+
+def _newest(archive: Archive) -> str:
+    return max(archive.ids(), default="")
+
+
+def _check_same_cluster(archive: Archive, manifest: Manifest) -> None:
+    for backup_id in reversed(archive.ids()):
+        with suppress(Corrupt, FileNotFoundError):
+            other = archive.manifest(backup_id)
+            if not other.is_of(manifest.cluster_id, manifest.founding_id):
+                raise _another_cluster(archive, other)
+            return
+
+
+def _another_cluster(archive: Archive, other: Manifest) -> InvalidRequest:
+    return InvalidRequest(
+        f"{archive.destination} holds backups of another cluster ({other.cluster!r}, id {other.cluster_id},"
+        f" founding id {other.founding_id or 'unknown'}); choose another destination"
+    )
+
+
+class _Nodes:
+    """The backup routes of a cluster's nodes."""
+
+    def __init__(self, http: aiohttp.ClientSession, target: Target, status: ClusterStatus) -> None:
+        self._http = http
+        self._target = target
+        self._partitions = len(status.partitions)
+        self._learn(status)
+
+    def _learn(self, status: ClusterStatus) -> None:
+        self._urls = {one.id: self._target.web.url(one.http_address, "/v1/backup") for one in status.nodes}
+
+    async def refresh(self) -> None:
+        """Learn of the nodes that have joined or moved."""
+        with suppress(AllsourceError):
+            async with self._target.connect() as client:
+                self._learn(ClusterStatus.read(await client.cluster()))
+
+    async def check_access(self) -> None:
+        """Raise unless a node accepts the credentials."""
+        failures = []
+        for node in self._urls:
+            try:
+                await self._ask(node, "/cut", {"hold": False})
+                return
+            except _NodeFailed as error:
+                failures.append(str(error))
+        raise Unavailable(f"no node serves backups ({'; '.join(failures)}); nothing was changed")
+
+    async def cut(self) -> list[tuple[int, str]]:
+        """For each partition, its index in a consistent cut and its leader. Raises `_NodeFailed`."""
+        urls = {node: f"{url}/cut" for node, url in self._urls.items()}
+        found = await find_cut(self._http, urls, self._partitions, self._target.timeout_s)
+        if found.indexes is None:
+            raise _NodeFailed(f"no consistent cut: {found.failure}")
+        return list(zip(found.indexes, found.leaders, strict=True))
+
+    async def page(self, node: str, partition: int, first: int, last: int) -> tuple[LogPage, list[Entry]]:
+        """A page and its verified entries. Raises `_NodeFailed`."""
+        body = await self._ask(node, f"/logs/{partition}?from={first}&to={last}")
+        try:
+            page = msgspec.msgpack.decode(body, type=LogPage)
+            return page, [decode_entry(record) for record in page.records]
+        except (msgspec.DecodeError, Corrupt) as error:
+            raise _NodeFailed(f"{node} sent a damaged page of partition {partition}: {error}") from None
+
+    async def report(self, age_s: float) -> None:
+        """Tell the nodes that a backup is complete, for their metric. It is complete even if that fails."""
+        asked = [self._ask(node, "/done", {"age_s": age_s}) for node in self._urls]
+        await asyncio.gather(*asked, return_exceptions=True)
+
+    async def _ask(self, node: str, path: str, body: object = None) -> bytes:
+        method = "GET" if body is None else "POST"
+        try:
+            async with self._http.request(method, self._urls[node] + path, json=body) as response:
+                if response.ok:
+                    return await response.read()
+                error = await response.json()
+        except _NO_RESPONSE as failure:
+            raise _NodeFailed(f"{node}: {why_no_response(failure)}") from None
+        if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            raise click.ClickException(f"{error['message']} [{error['error']}]")
+        if response.status == HTTPStatus.NOT_FOUND:
+            raise _NodeFailed(f"{node} runs a release without backups; upgrade it")
+        raise _NodeFailed(f"{node}: {error['message']}")
+
+
+class _Copy:
+    """Extends the logs of an unfinished manifest."""
+
+    def __init__(
+        self,
+        nodes: _Nodes,
+        archive: Archive,
+        manifest: Manifest,
+        progress: Callable[[int, float | None], None],
+    ) -> None:
+        self.copied_bytes = 0
+        self._nodes = nodes
+        self._archive = archive
+        self._manifest = manifest
+        self._progress = progress
+        self._slots = asyncio.Semaphore(PARTITIONS_AT_ONCE)
+        self._saved_at = time.monotonic()
+        self._saving: asyncio.Future[None] | None = None
+        self._indexes_read = self._indexes_wanted = 0
+        self._failures: dict[str, str] = {}
+        """By node, why it failed in this round."""
+
+    async def run(self) -> float:
+        """Copy until the logs end at a consistent cut. Returns its time, by `time.monotonic`."""
+        stalled, failure = 0, ""
+        for _ in range(ROUNDS_MAX):
+            copied, cut_at = self.copied_bytes, time.monotonic()
+            self._manifest.taken = rfc3339(time.time_ns() // 1000)
+            try:
+                if await self._round(await self._nodes.cut()):
+                    await self._saved()
+                    return cut_at
+                failure = "scavenging keeps changing the newest records"
+            except _NodeFailed as error:
+                failure, stalled = str(error), stalled + 1 if self.copied_bytes == copied else 0
+                if stalled >= STALLED_ROUNDS_MAX:
+                    break
+                note(f"allsource: {failure}; retrying")
+                await asyncio.sleep(PAUSE_S)
+                await self._nodes.refresh()
+        raise Unavailable(f"the backup is unfinished: {failure}. Run the command again to resume it")
+
+    async def suspend(self) -> None:
+        """Store the progress for the next command, or leave no trace if there is none."""
+        await self._saved()
+        if self.copied_bytes:
+            await asyncio.to_thread(self._archive.save, self._manifest, UNFINISHED)
+        else:
+            await asyncio.to_thread(self._archive.discard, self._manifest.id, UNFINISHED)
+
+    async def _round(self, cut: list[tuple[int, str]]) -> bool:
+        """Extend the logs to the cut, and return whether that completes the backup."""
+        self._failures.clear()
+        missing = sum(index - self._manifest.end(p).index for p, (index, _) in enumerate(cut))
+        self._indexes_wanted = self._indexes_read + missing
+        tasks = [asyncio.create_task(self._extend(p, *one)) for p, one in enumerate(cut)]
+        try:
+            are_exact = await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        if self._failures:
+            raise _NodeFailed("; ".join(self._failures.values()))
+        return all(are_exact)
+
+    async def _extend(self, partition: int, last: int, node: str) -> bool:
+        async with self._slots:
+            try:
+                return node not in self._failures and await self._copy_log(partition, last, node)
+            except _NodeFailed as error:
+                self._failures[node] = str(error)
+                return False
+
+    async def _copy_log(self, partition: int, last: int, node: str) -> bool:
+        """Extend one log to the index `last`. Returns whether no copied record rests on a later one.
+
+        `node` led the partition at the cut. So what it received in scavenged form was scavenged before
+        the cut, and only its own scavenging can be newer.
+        """
+        end, as_of, size = self._manifest.end(partition), last, 0
+        entries: list[Entry] = []
+        while True:  # also with nothing to copy, to compare the histories
+            page, new = await self._nodes.page(node, partition, end.index + 1, last)
+            if end.index > last or not _continues(end, page, new):
+                raise InvalidRequest(
+                    f"partition {partition} has another history than in {self._archive.destination}, as"
+                    f" after `unsafe-recover`; {_TAKE_FULL}, or choose another destination"
+                )
+            if any(map(may_be_rewritten, new)):
+                as_of = max(as_of, page.rewritten_as_of, new[-1].index)
+            if new:
+                self._indexes_read += new[-1].index - end.index
+                self._progress(sum(one.count for one in new), self._indexes_read / self._indexes_wanted)
+                end = LogEnd.at(new[-1], history_at(page.lineage, new[-1].index))
+                entries += new
+                size += sum(len(one.record) for one in new)
+            if entries and (size >= SEGMENT_BYTES or end.index >= last):
+                await self._store(partition, entries, end, as_of)
+                entries, size = [], 0
+            if end.index >= last:
+                return as_of == last
+
+    async def _store(self, partition: int, entries: list[Entry], end: LogEnd, as_of: int) -> None:
+        segment, content = encode_segment(self._manifest.id, entries, end, as_of)
+        await asyncio.to_thread(self._archive.store.write, segment.name, content)
+        self._manifest.logs[partition].append(segment)
+        self.copied_bytes += segment.size
+        is_idle = self._saving is None or self._saving.done()
+        if is_idle and time.monotonic() - self._saved_at >= SAVE_INTERVAL_S:
+            self._saved_at = time.monotonic()
+            snapshot = msgspec.structs.replace(self._manifest, logs=list(map(list, self._manifest.logs)))
+            self._saving = asyncio.ensure_future(
+                asyncio.to_thread(self._archive.save, snapshot, UNFINISHED)
+            )
+            await self._saved()
+
+    async def _saved(self) -> None:
+        """Wait for the manifest that is being written, so that it cannot replace a later one."""
+        if self._saving is not None:
+            await asyncio.shield(self._saving)
+
+
+def _continues(end: LogEnd, page: LogPage, entries: list[Entry]) -> bool:
+    """Whether the page continues a log with this end. A gap that begins before the end is shortened."""
+    if end.index and (page.previous_term, history_at(page.lineage, end.index)) != (end.term, end.history):
+        return False
+    if entries and (gap := entries[0]).kind == GAP and gap.first_index <= end.index:
+        if not gap.first_position <= end.next_position <= gap.next_position:
+            return False
+        entries[0] = make_gap(gap, end.index + 1, end.next_position)
+    return all(
+        before.is_followed_by(entry)
+        for before, entry in zip([end, *map(LogEnd.at, entries)], entries, strict=False)
+    )

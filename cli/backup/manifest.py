@@ -1,0 +1,177 @@
+"""The files of a backup::
+
+    segments/ID-PARTITION-FIRST.log   consecutive log records, each after its length (u32, big-endian)
+    backups/ID.json                   a manifest, which is written last
+    unfinished/ID.json                the manifest so far, of a backup that runs or was interrupted
+
+Segments never change. A manifest lists every segment that a restore needs, including those that earlier
+backups wrote. An ID is a sequence number and a random suffix, so two writers never choose the same name.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+
+import msgspec
+
+from allsource.cluster.membership.replica_names import copy_of
+from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
+from allsource.storage.model.errors import Corrupt, StorageFault
+from allsource.storage.model.partition import DELETION_MARKS
+
+FORMAT = 1
+SEGMENTS, BACKUPS, UNFINISHED = "segments", "backups", "unfinished"
+ID = r"[0-9]{8}-[0-9a-f]{8}"
+_LENGTH = struct.Struct(">I")
+
+
+class LogEnd(msgspec.Struct, frozen=True):
+    """The last entry of a log. The defaults describe an empty log."""
+
+    index: int = 0
+    term: int = 0
+    history: int = 0
+    next_position: int = 1
+    timestamp_us: int = 0
+
+    def is_followed_by(self, entry: Entry) -> bool:
+        """Whether the entry can be the next one."""
+        return (entry.first_index, entry.first_position) == (
+            self.index + 1,
+            self.next_position,
+        ) and entry.term >= self.term
+
+    @classmethod
+    def at(cls, entry: Entry, history: int = 0) -> LogEnd:
+        """The end of a log whose last entry this is."""
+        return cls(entry.index, entry.term, history, entry.next_position, entry.timestamp_us)
+
+
+class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A segment file, and what a restore must know before it reads the file."""
+
+    name: str
+    size: int
+    sha256: str
+    first: int
+    end: LogEnd
+    highest_copy: int = 0
+    """The highest replica number in its configurations (RULES.md rule 41)."""
+    deletion: tuple[int, int] = (0, 0)
+    """The timestamp and index of its last deletion record."""
+    rewritten: int = 0
+    """The first index that scavenging may have changed, or 0."""
+    rewritten_as_of: int = 0
+    """No such change rests on a record after this index."""
+
+
+class Manifest(msgspec.Struct):
+    """One backup."""
+
+    id: str
+    cluster: str
+    cluster_id: str
+    founding_id: str
+    chain: str
+    """The id of the full backup that this one continues, or its own."""
+    taken: str
+    """The time of its cut, in RFC 3339, by the clock of the machine that ran the command."""
+    logs: list[list[Segment]]
+    """By partition. In a complete backup, their ends are a consistent cut."""
+
+    def end(self, partition: int) -> LogEnd:
+        """The end of a partition's log."""
+        return self.logs[partition][-1].end if self.logs[partition] else LogEnd()
+
+    def segments(self) -> list[Segment]:
+        """The segments of all partitions."""
+        return [segment for log in self.logs for segment in log]
+
+    @property
+    def events(self) -> int:
+        """The number of positions in all partitions, including those of deleted events."""
+        return sum(self.end(partition).next_position - 1 for partition in range(len(self.logs)))
+
+    def is_of(self, cluster_id: str, founding_id: str) -> bool:
+        """Whether this is a backup of that cluster. A cluster of an older release has no founding id."""
+        return self.cluster_id == cluster_id and (
+            self.founding_id == founding_id or not (self.founding_id and founding_id)
+        )
+
+
+class _File(msgspec.Struct):
+    format: int
+    sha256: str
+    backup: msgspec.Raw
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    """The content of a manifest file."""
+    body = msgspec.json.encode(manifest)
+    return msgspec.json.encode(_File(FORMAT, _digest(FORMAT, body), msgspec.Raw(body)))
+
+
+def decode_manifest(name: str, content: bytes) -> Manifest:
+    """Raises `Corrupt`, or `StorageFault` for a newer format."""
+    try:
+        file = msgspec.json.decode(content, type=_File)
+        if file.sha256 != _digest(file.format, bytes(file.backup)):
+            raise Corrupt(f"{name} fails its checksum")
+        if file.format != FORMAT:
+            raise StorageFault(f"{name} has backup format {file.format}; upgrade allsource to use it")
+        return msgspec.json.decode(file.backup, type=Manifest)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise Corrupt(f"{name} is unreadable: {error}") from None
+
+
+def _digest(form: int, body: bytes) -> str:
+    return sha256(b"%d\n%b" % (form, body)).hexdigest()
+
+
+def encode_segment(
+    backup_id: str, entries: Sequence[Entry], end: LogEnd, rewritten_as_of: int
+) -> tuple[Segment, bytes]:
+    """The description and the content of a segment file."""
+    content = b"".join(part for one in entries for part in (_LENGTH.pack(len(one.record)), one.record))
+    first = entries[0].first_index
+    configurations = [Configuration.decode(one.payload()) for one in entries if one.kind == CONFIG]
+    rewritten = next((one.first_index for one in entries if may_be_rewritten(one)), 0)
+    segment = Segment(
+        f"{SEGMENTS}/{backup_id}-{entries[0].partition}-{first}.log",
+        len(content),
+        sha256(content).hexdigest(),
+        first,
+        end,
+        max((copy_of(name) for one in configurations for name in one.members()), default=0),
+        max(((one.timestamp_us, one.index) for one in entries if _deletes(one)), default=(0, 0)),
+        rewritten,
+        rewritten_as_of if rewritten else 0,
+    )
+    return segment, content
+
+
+def decode_segment(segment: Segment, content: bytes) -> Iterator[Entry]:
+    """The verified entries of a segment file. Raises `Corrupt`."""
+    if sha256(content).hexdigest() != segment.sha256:
+        raise Corrupt(f"{segment.name} fails its checksum")
+    at = 0
+    while at < len(content):
+        start = at + _LENGTH.size
+        at = start + _LENGTH.unpack_from(content, at)[0]
+        yield decode_entry(content[start:at])
+
+
+def may_be_rewritten(entry: Entry) -> bool:
+    """Whether scavenging may have changed the entry. It has not if it holds only whole deletion records."""
+    return entry.needs_deletions and (
+        entry.kind == GAP
+        or not all(one.marks and one.marks[0].name.startswith(DELETION_MARKS) for one in entry.appends)
+    )
+
+
+def _deletes(entry: Entry) -> bool:
+    return entry.needs_deletions and any(
+        mark.name.startswith(DELETION_MARKS) for append in entry.appends for mark in append.marks
+    )

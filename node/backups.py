@@ -1,0 +1,74 @@
+"""A node's part in `allsource backup`: it serves its committed log records, and remembers the last backup.
+
+The node keeps no state about a running backup. Each page says which history it comes from and how far the
+log was scavenged, and the command decides what follows from that (`cli.backup.copying`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+from allsource.node.cut import CutParticipant
+from allsource.node.http.backups import LogPage
+from allsource.node.replica.member import ServingNode
+from allsource.storage.interface import Storage
+from allsource.storage.model.errors import Corrupt, Unavailable
+from allsource.storage.model.scavenge import rewritten_as_of
+
+PAGE_BYTES = 512 << 10
+_LAST_BACKUP = "last-backup"
+"""A key of `Storage.put_meta`: the instant of the newest complete backup, in microseconds since 1970."""
+
+
+class Backups:
+    """Serves `/v1/backup`. `member` returns None until the node has joined its cluster."""
+
+    def __init__(
+        self, storage: Storage, member: Callable[[], ServingNode | None], wall_us: Callable[[], int]
+    ) -> None:
+        self._storage = storage
+        self._member = member
+        self._wall_us = wall_us
+        self._cuts = CutParticipant(member, storage.partition_count)
+
+    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
+        """This node's share of a consistent cut, as JSON."""
+        indexes = await self._cuts.commit_indexes(hold=hold)
+        return {"node": self._storage.identity.node_id, "commit_indexes": indexes}
+
+    def page(self, partition: int, first: int, last: int) -> LogPage:
+        """The first of the records `first..last`; none if `first` is greater. Raises `Unavailable`."""
+        member = self._member()
+        if member is None or not member.replica.hosts(partition):
+            raise Unavailable(f"this node has no replica of partition {partition}", partition=partition)
+        if (commit := member.replica.commit_index(partition)) < last:
+            raise Unavailable(
+                f"this node has committed partition {partition} up to index {commit}, not {last}",
+                partition=partition,
+            )
+        try:
+            records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
+        except Corrupt as error:
+            member.driver.quarantine(partition, error)
+            raise Unavailable(f"this replica is corrupt: {error.message}", partition=partition) from error
+        log = member.core.groups[partition].log
+        return LogPage(
+            records,
+            log.term_at(first - 1) or 0,
+            tuple(log.lineage),
+            min(commit, rewritten_as_of(self._storage, partition)),  # a forced recovery can shorten a log
+        )
+
+    def completed(self, age_s: float) -> None:
+        """Remember a complete backup of the cluster as it was `age_s` ago."""
+        at_us = self._wall_us() - int(age_s * 1e6)
+        if at_us > int(self._storage.get_meta(_LAST_BACKUP) or 0):
+            self._storage.put_meta({_LAST_BACKUP: b"%d" % at_us})
+
+
+def backup_age_s(storage: Storage, now_s: float) -> float:
+    """The age of the newest backup that this node was told of; NaN if there is none."""
+    stored = storage.get_meta(_LAST_BACKUP)
+    return math.nan if stored is None else max(0.0, now_s - int(stored) / 1e6)
