@@ -37,7 +37,7 @@ REMEMBERED_IDS = 100_000
 
 _REQUIRED = ("stream", "type", "data")
 _ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
-_KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *_ORIGIN))
+_KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *_ORIGIN, "erased"))
 _NO_ID = bytes(16)
 _NOT_STORED = {
     "timestamp": "events get the time of the import without --keep-times",
@@ -87,7 +87,9 @@ class EventReader:
         stream = string_in(fields, "stream")
         check_stream_id(stream)
         id_ = id_in(fields)
-        event = event_of(fields, id_ or self._derived_id(stream, fields), was_stored=in_export)
+        event = event_of(
+            _with_erasure(fields), id_ or self._derived_id(stream, fields), was_stored=in_export
+        )
         found = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
@@ -142,6 +144,16 @@ class EventReader:
             raise InvalidRequest(f"a different event on {earlier[1]} has the same id; give each its own")
         self.repeated += 1
         return None
+
+
+def _with_erasure(fields: Fields) -> Fields:
+    """The fields with empty data if the event is erased, so that it is stored as an erased event."""
+    erased = fields.get("erased", b"false")
+    if erased == b"false":
+        return fields
+    if erased != b"true" or not {fields["data"], fields.get("metadata", b"null")} <= {b"null", b'""'}:
+        raise InvalidRequest("erased must be false, or true for an event without data and metadata")
+    return {**fields, "data": b'""', "encoding": b'"json+base64"', "metadata": b"null"}
 
 
 def _version(fields: Fields) -> int:

@@ -11,6 +11,8 @@ byte if they fit on one line. Anything else is base64-encoded:
     (none)              the embedded JSON value; null or omitted if there is no metadata
     base64              any other bytes
 
+An erased event has `"erased":true` and empty data.
+
 `version`, `position` and `timestamp` record where and when the event was originally stored.
 
 The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
@@ -144,7 +146,8 @@ def _data(event: Event) -> bytes:
         return b',"data":"%b","encoding":"base64"' % base64.b64encode(event.data)
     if _fits(event.data):
         return b',"data":%b' % event.data
-    return b',"data":"%b","encoding":"json+base64"' % base64.b64encode(event.data)
+    erased = b',"erased":true' if event.erased else b""
+    return b'%b,"data":"%b","encoding":"json+base64"' % (erased, base64.b64encode(event.data))
 
 
 def _metadata(raw: bytes) -> bytes:

@@ -145,6 +145,8 @@ class Tail:
                 return
             async with reporting_outages(events):
                 async for batch in events.batches():
+                    if batch.deleted:
+                        note(f"passed over {batch.deleted:,} deleted event(s)")
                     self._print(batch.events)
                     self.cursor = batch.cursor
                     if not self._follow and not now.missing(self.cursor):

@@ -61,6 +61,10 @@ class Instruments:
         """Record the latency of a read served by this node."""
         self._metrics.record_query(took_us * 1e-6)
 
+    def passed_over(self, deleted: int) -> None:
+        """Count the deleted events that a subscription's read passed over."""
+        self._metrics.count(names.DELETED_PASSED, deleted)
+
     def forwarded(self) -> None:
         """Count a request forwarded to another node."""
         self._metrics.count(names.FORWARDS)

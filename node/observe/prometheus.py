@@ -193,6 +193,7 @@ _COUNTERS = {
         "Appends that ended with an unknown outcome: they may or may not have been committed."
     ),
     names.FORWARDS: _Help("Requests forwarded to another node."),
+    names.DELETED_PASSED: _Help("Deleted events that subscribers and consumer groups passed over."),
     names.ERRORS: _Help("Unexpected internal errors."),
     names.HEARTBEATS: _Help("Heartbeats, sent and received.", "direction", ("sent", "received")),
     names.SUSPICIONS: _Help(

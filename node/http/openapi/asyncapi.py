@@ -18,6 +18,11 @@ PATH = "/v1/asyncapi.json"
 
 _REF = "#/components/schemas/{name}"
 _CURSOR = {"type": "string", "description": "Pass it as `after=` to any node to resume after this message."}
+_DELETED = {
+    "type": "object",
+    "properties": {"count": {"type": "integer", "minimum": 1}, "partition": {"type": "integer"}},
+    "required": ["count", "partition"],
+}
 
 
 def document(partitions: int, prefix: str = "") -> dict[str, Any]:
@@ -28,6 +33,9 @@ def document(partitions: int, prefix: str = "") -> dict[str, Any]:
         "cursor": _message(
             "cursor",
             "The cursor has moved past events that were filtered out. Sent first, and periodically.",
+        ),
+        "deleted": _message(
+            "deleted", "The cursor has moved past events that were deleted before they were sent.", _DELETED
         ),
         "caughtUp": _message("caught-up", "The subscription has delivered all events committed so far."),
         "end": _message("end", "Why the node ends the subscription.", error),

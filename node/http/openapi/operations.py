@@ -312,8 +312,8 @@ STREAMS = {
         "Subscribe to events as they are committed",
         {
             200: Answer(
-                "Server-Sent Events: `event` (its data is an event as in a page), `caught-up`, and `end` "
-                "with an error. Each `id` is a cursor.",
+                "Server-Sent Events: `event` (its data is an event as in a page), `deleted` with a "
+                "count, `caught-up`, and `end` with an error. Each `id` is a cursor.",
                 "text/event-stream",
             )
         },

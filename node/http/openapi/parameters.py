@@ -133,6 +133,18 @@ START = (
         "For a WebSocket: how many events may be sent before the client grants more. Unlimited by default.",
         {"type": "integer", "minimum": 1, "maximum": GRANT_MAX},
     ),
+    Parameter(
+        "on_deleted",
+        "query",
+        "At deleted events: `skip` sends a `deleted` message, and `raise` ends the subscription.",
+        {"type": "string", "enum": ["skip", "raise"], "default": "skip"},
+    ),
+    Parameter(
+        "notices",
+        "query",
+        "Also send each truncation, deletion and erasure as an event. Not with `stream` or `tag`.",
+        {"type": "boolean", "default": False},
+    ),
 )
 
 TIMEOUTS = (

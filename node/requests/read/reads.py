@@ -298,6 +298,9 @@ class Reads:
                 context.request = resumed
                 self.long_polls.wait(context, bound, passed_over=resumed != request)
                 return
+        # Only a subscription's reads have a token without an index.
+        if request.token and not context.min_index and isinstance(answer, Page) and answer.deleted:
+            self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page):
             self._turns.charge(RENDERING_US_PER_EVENT * sum(run.take for run in answer.runs))
         context.finish(answer)
