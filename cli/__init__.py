@@ -6,7 +6,8 @@ what users get. Nothing that a node needs in order to serve belongs here.
 Commands:
 - `basic` (status, append, read), `streams`, `groups`, `transfer` (tail, export, import)
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
-- `backup`, `checkpoint`, `restore`, `verify`, `recover` (unsafe-recover), `drill`, `bench`, `compile`
+- `backup`, `checkpoint`, `restore`, `scavenge`, `verify`, `recover` (unsafe-recover)
+- `drill`, `bench`, `compile`
 
 Shared code:
 - `app` dispatches and reports errors; `loop` and `stdio` set up the process; `__main__` starts it

@@ -45,6 +45,7 @@ _COMMANDS = {
     "config": ("configure", "config"),
     "certs": ("certs.command", "certs"),
     "users": ("users.command", "users"),
+    "scavenge": ("scavenge", "scavenge"),
     "verify": ("verify", "verify"),
     "backup": ("backup.command", "backup"),
     "checkpoint": ("checkpoint", "checkpoint"),

@@ -77,6 +77,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import Faults, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
+from allsource.node.scavenging import Scavenging
 from allsource.node.status import shared
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
@@ -482,6 +483,7 @@ def _http_app(
         readiness=participation.waits_for,
         answered=instruments.http_answered,
         checkpoints=checkpoints,
+        scavenging=Scavenging(node_id, lambda: participation.member, checkpoints),
         backups=Backups(storage, lambda: participation.member, wall_us),
         secrets=secrets,
         controller=lambda: participation.member.controller if participation.member is not None else None,

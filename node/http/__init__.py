@@ -36,6 +36,7 @@ Routes::
     deletions            truncation, deletion and erasure
     cluster              the cluster map and membership changes
     checkpoints          checkpoints and consistent cuts
+    scavenge             starting and following a scavenge
     backups              log records for `allsource backup`
     subscriptions/       Server-Sent Events and WebSocket
     cloudevents/         CloudEvents in and out

@@ -35,6 +35,7 @@ from allsource.node.http.openapi.document import document
 from allsource.node.http.proxies import Proxies
 from allsource.node.http.queries import Query
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES, Answer, answer, respond
+from allsource.node.http.scavenge import Scavenging, scavenge_routes
 from allsource.node.http.streams import Streams
 from allsource.node.http.subscriptions.feed import Service
 from allsource.node.http.subscriptions.subscribe import Subscriptions
@@ -77,6 +78,7 @@ def make_app(
     proxies: Proxies | None = None,
     insecure: InsecureCallers | None = None,
     counts_plain: bool = False,
+    scavenging: Scavenging | None = None,
     check_old_node: OldNodeCheck | None = None,
     backups: Backups | None = None,
 ) -> web.Application:
@@ -86,6 +88,7 @@ def make_app(
     - `readiness` returns one sentence for each thing that the node still waits for; none means ready.
     - `answered` is called with the status of each response.
     - `checkpoints` enables `/v1/checkpoints`, and `backups` enables `/v1/backup`.
+    - `scavenging` enables `/v1/scavenge`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
     - `check_old_node` decides whether a node of release 103af6a may join.
     - `hosts` are the accepted `Host` names.
@@ -113,6 +116,8 @@ def make_app(
         routes += checkpoint_routes(checkpoints, audit)
     if backups is not None:
         routes += backup_routes(backups, secrets, partitions, audit)
+    if scavenging is not None:
+        routes += scavenge_routes(scavenging, audit)
     if secrets:
         routes += cluster_routes(secrets, controller, audit, check_old_node)
     routes += _own_routes(metrics_render, readiness)

@@ -72,6 +72,8 @@ ROLE_OF: Mapping[str, Role | None] = {
     "POST /v1/checkpoints": "ops",
     "GET /v1/checkpoints": "ops",
     "DELETE /v1/checkpoints/{name}": "ops",
+    "POST /v1/scavenge": "admin",
+    "GET /v1/scavenge": "admin",
     "GET /metrics": "ops",
 }
 """The role that each route requires. None: any user may call it, subject to the grants for the request."""

@@ -1,11 +1,11 @@
-"""The operations for cluster membership and checkpoints."""
+"""The operations for cluster membership, checkpoints and scavenging."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.node.http import checkpoints, cluster, shapes
+from allsource.node.http import checkpoints, cluster, scavenge, shapes
 from allsource.node.http.guards import NotSigned
 from allsource.node.http.openapi.operation import NEEDS_LEADER, WITH_BODY, Answer, Errors, Operation
 from allsource.node.http.openapi.parameters import CHECKPOINT_NAME, NO_TIMEOUT
@@ -16,6 +16,7 @@ from allsource.storage.model.errors import (
     MapChanged,
     NotFound,
     OutcomeUnknown,
+    UpgradeRequired,
 )
 
 _CHANGES: Errors = (*NEEDS_LEADER, *WITH_BODY, DiskFull, NotSigned, MapChanged, OutcomeUnknown)
@@ -128,5 +129,28 @@ CHECKPOINTS = {
         {200: Answer("The removed checkpoint.", shapes.CheckpointFacts, _MONDAY)},
         (NotFound, CheckpointFailed, CheckpointsUnsupported),
         (CHECKPOINT_NAME, NO_TIMEOUT),
+    ),
+}
+
+SCAVENGE = {
+    "POST /v1/scavenge": Operation(
+        "startScavenge",
+        "Start removing all deleted data from this node's files",
+        {202: Answer("The scavenge has started.", scavenge.ScavengeReport)},
+        (*NEEDS_LEADER, *WITH_BODY, DiskFull, OutcomeUnknown, UpgradeRequired),
+        (NO_TIMEOUT,),
+        scavenge.StartScavenge,
+        {},
+        about="The node first applies the retention policies to the partitions that it leads. "
+        "`allsource scavenge` sends this request to all nodes.",
+    ),
+    "GET /v1/scavenge": Operation(
+        "readScavenge",
+        "Read the state of scavenging on this node",
+        {200: Answer("The report.", scavenge.ScavengeReport)},
+        NEEDS_LEADER,
+        (NO_TIMEOUT,),
+        about="A scavenge has ended when `finished` has reached the `requested` of its response. It is "
+        "complete if `problems` is empty.",
     ),
 }

@@ -16,7 +16,7 @@ from allsource.node.http.bodies import JSON, MSGPACK, body_bytes_max
 from allsource.node.http.callers import PROBES, ROLE_OF
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
-from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS
+from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS, SCAVENGE
 from allsource.node.http.openapi.backups import BACKUPS
 from allsource.node.http.openapi.deletions import DELETIONS
 from allsource.node.http.openapi.errors import common_error_responses, error_schemas, refusals
@@ -29,7 +29,15 @@ from allsource.storage.model.append import MARKS_MAX
 
 PATH = "/v1/openapi.json"
 
-OPERATIONS: Mapping[str, Operation] = {**STREAMS, **DELETIONS, **MEMBERS, **CHECKPOINTS, **BACKUPS, **NODE}
+OPERATIONS: Mapping[str, Operation] = {
+    **STREAMS,
+    **DELETIONS,
+    **MEMBERS,
+    **CHECKPOINTS,
+    **SCAVENGE,
+    **BACKUPS,
+    **NODE,
+}
 """Every route, by `METHOD /path`."""
 
 _REF = "#/components/schemas/{name}"

@@ -29,7 +29,7 @@ from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
 from allsource.storage.model.errors import AccessDenied, AllsourceError
 from tests.node.admission.matrix import REQUESTS, ROUTES, USERS, Route, Row
-from tests.node.http.test_http_reference import _Backups, _Checkpoints
+from tests.node.http.test_http_reference import StubScavenging, _Backups, _Checkpoints
 from tests.node.users import listed, token_of, write_users
 from tests.toy_service import ToyService
 from tests.waiting import until
@@ -149,6 +149,7 @@ def http_app(
         metrics_render=lambda: (b"", "text/plain"),
         readiness=list,
         checkpoints=_Checkpoints(),
+        scavenging=StubScavenging(),
         backups=_Backups(),
         secrets=(KEY,),
         callers=Callers(users or watcher(directory), (CLIENT_KEY, ""), (KEY,), audit),

@@ -73,6 +73,15 @@ class _Backups(_Checkpoints):
     def completed(self, age_s: float) -> None: ...
 
 
+class StubScavenging:
+    """A stub that scavenges nothing, but enables the routes."""
+
+    async def start(self) -> dict[str, Any]:
+        return {}
+
+    report = start
+
+
 def http_app() -> Any:
     return make_app(
         ToyService(),
@@ -80,6 +89,7 @@ def http_app() -> Any:
         metrics_render=lambda: (b"", "text/plain"),
         readiness=list,
         checkpoints=_Checkpoints(),
+        scavenging=StubScavenging(),
         backups=_Backups(),
         secrets=("the nodes' key",),
     )
@@ -142,7 +152,7 @@ WAITING = [
     route
     for route in ROUTES
     if route != "GET /v1"
-    and not re.search("backup/|checkpoints|/cut|cluster/|subscribe|openapi|asyncapi", route)
+    and not re.search("backup/|checkpoints|scavenge|/cut|cluster/|subscribe|openapi|asyncapi", route)
 ]
 """The routes that use their timeout."""
 

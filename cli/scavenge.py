@@ -1,0 +1,180 @@
+"""`allsource scavenge`: asks every node to remove deleted data from its files, and reports what is left."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Any
+
+import aiohttp
+import click
+
+from allsource.cli.control.status import ClusterStatus
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo_json, echo_table, note, say
+from allsource.cli.targets import Target, target_options
+from allsource.cluster.sockets.http import why_no_response
+
+POLL_S = 0.1
+PROGRESS_S = 2.0
+START_TIMEOUT_S = 600.0
+"""A node first applies the retention policies."""
+SILENCE_S = 15.0
+"""How long a node that has started its scavenge may fail to respond."""
+ATTEMPTS = 3
+"""A change of the cluster map may have copied deleted data to a node that had finished."""
+
+
+@click.command()
+@target_options
+@click.option("--wait", is_flag=True, help="Wait until every node has finished, and report what is left.")
+@click.option("--yes", is_flag=True, hidden=True)  # as for the commands that delete; there is no prompt
+@click.option("--dry-run", is_flag=True, help="Show the state of each node, and start nothing.")
+@click.option("--json", "as_json", is_flag=True, help="Print the nodes' reports as JSON.")
+def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool) -> int:
+    """Remove deleted and erased data from the nodes' files.
+
+    Nodes also do this in the background. This command makes them do all of it now: apply the retention
+    policies, rewrite their logs, prune old moves of marks, and purge their files. Release 103af6a cannot
+    open a store that has been scavenged.
+
+    With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
+    Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups and
+    exports are outside the cluster, and keep their copies.
+    """
+    if wait and dry_run:
+        raise click.UsageError("--dry-run starts nothing, so there is nothing to --wait for")
+    nodes = run_loop(_run(target, starts=not dry_run, waits=wait))
+    checkpoints = [one for node in nodes for one in node.report.get("checkpoints", ())]
+    has_problems = any(node.problems for node in nodes)
+    ok = not has_problems and not (wait and checkpoints)
+    if as_json:
+        echo_json({"ok": ok, "nodes": [{**n.report, "node": n.id, "problems": n.problems} for n in nodes]})
+        return int(not ok)
+    columns = ("node", "state", "pending deletions", "entries rewritten", "MiB removed")
+    echo_table("", columns, [node.row(waited=wait) for node in nodes])
+    for node in nodes:
+        for problem in node.problems:
+            note(f"{node.id} may still hold deleted data: {problem}")
+    if wait or dry_run:
+        for one in checkpoints:
+            say(f"the checkpoint {one['name']} on {one['node']} may still hold deleted data: {one['path']}")
+    if wait:
+        if checkpoints:
+            say("remove a checkpoint with `allsource checkpoint NAME --remove`")
+        if has_problems:
+            say("the scavenge is incomplete; run it again when these nodes are healthy")
+        if ok:
+            say("no file of any node holds data that was deleted before this scavenge")
+        say("backups and exports made before this scavenge keep their copies")
+    elif not dry_run and not has_problems:
+        say("the nodes are scavenging; `allsource scavenge --wait` confirms the result")
+    return int(not ok)
+
+
+@dataclass
+class _Node:
+    """One node's part in the scavenge."""
+
+    id: str
+    url: str
+    report: dict[str, Any] = field(default_factory=dict)
+    problems: list[str] = field(default_factory=list)
+    request: int = 0
+    """The id of this command's request."""
+
+    @property
+    def is_finished(self) -> bool:
+        return bool(self.problems) or self.report["finished"] >= self.request
+
+    def row(self, *, waited: bool) -> list[str]:
+        report = self.report
+        if not report:
+            return [self.id, "unknown", "", "", ""]
+        state = "done" if waited else "started" if self.request else report["state"]
+        return [
+            self.id,
+            "incomplete" if self.problems else state,
+            f"{report['pending_deletions']:,}",
+            f"{report['rewritten_entries']:,}",
+            f"{report['removed_bytes'] / 2**20:,.1f}",
+        ]
+
+    async def ask(self, http: aiohttp.ClientSession, *, starts: bool = False) -> str:
+        """Fetch the report, or start a scavenge. Returns why that failed, or an empty string."""
+        timeout = aiohttp.ClientTimeout(total=START_TIMEOUT_S)
+        try:
+            async with (
+                http.post(self.url, json={}, timeout=timeout) if starts else http.get(self.url) as got
+            ):
+                body = await got.json()
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            return f"it is down or unreachable at {self.url}: {why_no_response(error)}"
+        if got.status == HTTPStatus.NOT_FOUND:
+            return "its release cannot scavenge; upgrade it"
+        if not got.ok:
+            return f"{body['message']} [{body['error']}]"
+        self.report = body
+        if starts:
+            self.request = body["requested"]
+        return ""
+
+    async def begin(self, http: aiohttp.ClientSession, *, starts: bool) -> None:
+        if not self.problems and (failure := await self.ask(http, starts=starts)):
+            self.problems = [failure]
+
+    async def follow(self, http: aiohttp.ClientSession) -> None:
+        heard_at = time.monotonic()
+        while not self.is_finished:
+            await asyncio.sleep(POLL_S)
+            failure = await self.ask(http, starts=self.report["requested"] < self.request)  # it restarted
+            if not failure:
+                heard_at = time.monotonic()
+            elif time.monotonic() - heard_at > SILENCE_S:
+                self.problems = [failure]
+        self.problems = self.problems or self.report["problems"]
+
+
+async def _run(target: Target, *, starts: bool, waits: bool) -> list[_Node]:
+    async with target.connect() as client:
+        status = ClusterStatus.read(await client.cluster())
+        for _ in range(ATTEMPTS):
+            nodes = await _scavenge(target, status, starts=starts, waits=waits)
+            if not waits or any(node.problems for node in nodes):
+                return nodes
+            before, status = status, ClusterStatus.read(await client.cluster())
+            if status.map_version == before.map_version:
+                return nodes
+    for node in nodes:
+        node.problems = ["the members or replicas of the cluster kept changing"]
+    return nodes
+
+
+async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:
+    nodes = [_Node(node.id, target.web.url(node.http_address, "/v1/scavenge")) for node in status.nodes]
+    async with target.web.session(
+        aiohttp.ClientTimeout(total=target.timeout_s), status.founding_id
+    ) as http:
+        # The probe keeps a hung node from delaying the others. Each leader applies the retention policies
+        # at the first request, so only the second one covers the truncations of all leaders.
+        for is_request in (False, *[True] * (starts + waits)):
+            await asyncio.gather(*(node.begin(http, starts=is_request) for node in nodes))
+        if waits:
+            following = asyncio.gather(*(node.follow(http) for node in nodes))
+            shown = ""
+            while not (await asyncio.wait([following], timeout=PROGRESS_S))[0]:
+                if (line := _progress(nodes)) != shown:
+                    note(shown := line)
+            await following
+    return nodes
+
+
+def _progress(nodes: list[_Node]) -> str:
+    return "; ".join(
+        f"{node.id}: {node.report['state']}, {node.report['pending_deletions']:,} deletions pending,"
+        f" {node.report['rewritten_entries']:,} entries rewritten"
+        for node in nodes
+        if not node.is_finished
+    )
