@@ -263,9 +263,17 @@ class Client:
             return
 
         def reply(answer: Answer) -> None:
-            self._world.after(ONE_WAY_US, self._answered, attempt, answer)
+            if isinstance(answer, Placed) and self._loses_response():
+                delay_us = self._world.random.randrange(2 * self._plan.consensus.suspicion_us)
+                self._world.after(delay_us, self._time_out, attempt)
+            else:
+                self._world.after(ONE_WAY_US, self._answered, attempt, answer)
 
         node.do(node.ask, operation, reply)
+
+    def _loses_response(self) -> bool:
+        """With deletions, some acknowledgements are lost, so that retries find their events deleted."""
+        return self._plan.load.deletions > 0 and not self.stopped and self._world.random.random() < 0.05
 
     def _time_out(self, attempt: int) -> None:
         self._answered(attempt, Lost())

@@ -12,14 +12,16 @@ from allsource.cluster.consensus.log import RaftLog
 from allsource.node.requests.read import scans
 from allsource.node.requests.read.runs import RunsOfPage
 from allsource.node.requests.write.log_view import LogView
+from allsource.storage.model import scavenge
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionViews
-from allsource.storage.model.entry import GAP, Entry, Part, is_filler
+from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.scavenge import Scavenge
 
 _written = LogView.written
 _view_at = DeletionViews.at
 _init = Scavenge.__init__
+_joined = scavenge._joined
 _add_entry = scans._add_entry
 _deleted_in = RunsOfPage._deleted_in
 _take_write = Group.take_write
@@ -59,11 +61,10 @@ def _forgets_the_last_part(self: Scavenge, part: Part) -> bool:
     return is_filler(part) or (part.first_version > 1 and part.last_version < first)
 
 
-def _forgets_erased_parts(self: Scavenge, part: Part) -> bool:
-    state = self._state_of(part, self._current)
-    return is_filler(part) or (
-        part.first_version > 1 and state.blanks(part.first_version, part.last_version)
-    )
+def _joins_a_live_entry(earlier: Entry, later: Entry) -> Entry | None:
+    if earlier.kind == GAP and later.kind == EVENTS and earlier.term == later.term:
+        return make_gap(later, earlier.first_index, earlier.first_position)
+    return _joined(earlier, later)
 
 
 def _gaps_are_not_counted(page: RunsOfPage, entry: Entry, position: int) -> int:
@@ -108,8 +109,8 @@ DELETION_MUTANTS = {
         _patched(Scavenge, "_is_forgotten", _forgets_the_last_part),
     ),
     "deletion-gap-over-live": (
-        "A gap covers a part whose events are only erased, or partly deleted",
-        _patched(Scavenge, "_is_forgotten", _forgets_erased_parts),
+        "A gap extends over the live entry after it",
+        _patched(scavenge, "_joined", _joins_a_live_entry),
     ),
     "deletion-silent-skip": (
         "A read passes over a gap without counting its events",

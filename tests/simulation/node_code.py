@@ -184,7 +184,7 @@ class NodeCode(RequestHandler):
             request = ReadTag(operation.stream[1:-1], limit=1_000_000, local=local, token=token)
         else:
             request = ReadStream(operation.stream, 1, limit=1_000_000, local=local, token=token)
-        self._ask(request, reply, lambda result: _seen(result, bool(self._node.plan.load.deletions)))
+        self._ask(request, reply, lambda result: _seen(result, self._node))
 
     def submit(
         self,
@@ -332,9 +332,9 @@ def _failed(error: AllsourceError) -> Answer:
     return Redirect(None) if error.definite else Lost()
 
 
-def _seen(result: Result | AllsourceError, deletes: bool) -> Answer:
+def _seen(result: Result | AllsourceError, node: SimNode) -> Answer:
     if isinstance(result, NotFound | StreamDeleted):
-        return ReadOutcome(gone=result.code if deletes else "")
+        return ReadOutcome(gone=result.code if node.plan.load.deletions else "")
     if isinstance(result, AllsourceError):
         return _failed(result)
     if isinstance(result, MarkState):
@@ -353,7 +353,7 @@ def _seen(result: Result | AllsourceError, deletes: bool) -> Answer:
         or len(found) + result.deleted != last
         or (result.next_from and not isinstance(result, PartitionPage))
     ):
-        raise Violation("a page is whole", f"{numbers} and {result.deleted} deleted events of {last}")
+        node.invariants.remember("a page is whole", f"{numbers} and {result.deleted} deleted of {last}")
     events = [by_number.get(number) for number in range(1, last + 1)]
     return ReadOutcome(
         tuple([event.id if event else None for event in events]),

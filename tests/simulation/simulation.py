@@ -19,18 +19,27 @@ import allsource.node.requests.write.pending as lanes_module
 import allsource.storage.model.scavenge as scavenge_module
 from allsource.cluster.consensus.leadership import STUCK_SUSPICIONS_MAX
 from allsource.cluster.membership.placement import owners, replica_sets
+from allsource.storage.model.entry import GAP
 from tests.simulation.availability import Availability
 from tests.simulation.checkers import Evidence, judge
 from tests.simulation.clients import Client
 from tests.simulation.disasters import continue_after
 from tests.simulation.disk import Index
 from tests.simulation.faults import Faults
-from tests.simulation.history import OK, AppendOperation, History, ReadOperation
+from tests.simulation.history import (
+    A_MARK,
+    OK,
+    TOKEN,
+    WHOLE_PARTITION,
+    AppendOperation,
+    History,
+    ReadOperation,
+)
 from tests.simulation.invariants import Invariants, Violation
 from tests.simulation.network import BEAT, BOTH, DATA, Network
 from tests.simulation.node import NodeComponents, SimNode
 from tests.simulation.operator import Operator
-from tests.simulation.plan import Plan, stream_of
+from tests.simulation.plan import MARKS, Plan, stream_of
 from tests.simulation.scavenging import STEP_BYTES, Scavenger
 from tests.simulation.subscribers import STUCK_US, Subscriber
 from tests.simulation.workers import GIVEN_UP_US, WorkGroup, in_virtual_time
@@ -102,12 +111,25 @@ class Simulation:
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
         for node in self.nodes:
             node.elected = self.faults.elected
-            node.has_committed = self.faults.committed
+            node.has_committed = self._committed
         self.availability = Availability(
             self.world, plan, self.nodes, self.network, self.invariants, self.replicas
         )
         self.recovery_us = 0
         """How long the healed majority needed until every partition took a write."""
+
+    def _committed(self, node: SimNode, partition: int) -> None:
+        """A node's commit index has advanced. If it is at a gap, read there with that index as a token: the
+        replica may still lack the records that superseded the gap's entries (rule 43)."""
+        self.faults.committed(node, partition)
+        if not node.disk.has_deletions:
+            return
+        entry = node.disk.view[partition].at(node.core.commit_index(partition))
+        if entry is not None and entry.kind == GAP:
+            reader = Client(3000, self.world, self.plan, [node], self.history)
+            reader.stopped = True
+            what = self.world.random.choice((self._stream(partition), WHOLE_PARTITION, A_MARK + MARKS[0]))
+            reader.read(partition, what, TOKEN, entry.index)
 
     def _hosted(self, name: str) -> tuple[int, ...]:
         if self.plan.founders:  # the map says it

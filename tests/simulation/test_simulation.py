@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,26 @@ def test_schedules_hold(start: int) -> None:
 def test_many_schedules_hold(start: int) -> None:
     failures = [o for o in run_many(range(start, start + 500)) if o.failed]
     assert not failures, "\n".join(describe_failure(outcome) for outcome in failures)
+
+
+@pytest.mark.parametrize("theme", ["absences", "deletion"])
+def test_schedules_with_deletion_send_clip_and_truncate_for_gaps(theme: str) -> None:
+    wanted = {
+        "gaps sent",
+        "gaps clipped",
+        "gaps conflicting",
+        "retries of deleted appends",
+        "retries of deletions",
+    }
+    if theme == "deletion":
+        wanted.add("gaps on new replicas")
+    counts: Counter[str] = Counter()
+    for outcome in run_many(range(SEEDS_PER_TEST), theme=theme):
+        assert not outcome.failed, describe_failure(outcome, theme=theme)
+        counts += outcome.counts
+        if wanted <= set(counts):
+            break
+    assert wanted <= set(counts)
 
 
 def test_a_node_that_gets_votes_but_no_heartbeats_does_not_keep_a_majority_from_committing() -> None:
@@ -57,7 +78,7 @@ def _trace(seed: int) -> list[str]:
     return [*lines, str(simulation.world.fingerprint())]
 
 
-@pytest.mark.parametrize("options", [(), ("--theme", "consumed")])
+@pytest.mark.parametrize("options", [(), ("--theme", "consumed"), ("--theme", "absences")])
 def test_a_schedule_does_not_depend_on_how_python_hashes(options: tuple[str, ...]) -> None:
     """Strings hash differently in every process, so this detects code that iterates over a set."""
     told = [_told_by_a_process(hash_seed, *options) for hash_seed in ("1", "2")]
