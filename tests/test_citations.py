@@ -75,7 +75,7 @@ def test_no_rule_of_another_paper_is_cited() -> None:
 def test_every_checker_that_is_cited_exists() -> None:
     listed = RULES.read_text().split("## Checkers")[1]
     known = {int(number) for number in re.findall(r"^(\d+)\. ", listed, re.MULTILINE)}
-    assert known == set(range(1, 11))
+    assert known == set(range(1, 12))
     wrong = [f"{where}: checker {what}" for where, what in cited(_CHECKER) if not numbers(what) <= known]
     assert not wrong, "\n".join(["", *wrong])
 

@@ -22,7 +22,9 @@ from allsource.cli.drill.history import (
     Place,
     Written,
 )
+from allsource.storage.model.deletions import record_of
 from allsource.storage.model.events import Event
+from allsource.storage.model.partition import DELETIONS
 
 Log = Sequence[Event]
 """A partition's events by position, as one reader got them."""
@@ -52,11 +54,11 @@ KINDS = {
 
 
 def compare(partition: int, by_reader: Mapping[str, Log]) -> list[Fault]:
-    """(3) Every replica has the same bytes at each position. The keys name the readers."""
+    """(3) Every replica has the same live content at each position. The keys name the readers."""
     faults = []
     readers = list(by_reader)
     for other in readers[1:]:
-        one, two = by_reader[readers[0]], by_reader[other]
+        one, two = _live(by_reader[readers[0]]), _live(by_reader[other])
         if one == two:
             continue
         if len(one) != len(two):
@@ -67,6 +69,18 @@ def compare(partition: int, by_reader: Mapping[str, Log]) -> list[Fault]:
             what = f"{_show(ours)} at {readers[0]} has another {', '.join(fields)} at {other}"
         faults.append(Fault("differ", f"partition {partition}: {what}"))
     return faults
+
+
+def _live(log: Log) -> Log:
+    """The log without superseded deletion records, which each replica removes at its own time."""
+    newest = {event.position for event in _newest_records(log).values()}
+    return [event for event in log if not event.stream.startswith(DELETIONS) or event.position in newest]
+
+
+def _newest_records(log: Log) -> dict[str, Event]:
+    """The newest deletion record of each stream."""
+    records = (event for event in log if event.stream.startswith(DELETIONS))
+    return {record_of(event.data, event.metadata)[0].stream: event for event in records}
 
 
 def judge(history: History, logs: Mapping[int, Log]) -> list[Fault]:
@@ -86,14 +100,22 @@ def judge(history: History, logs: Mapping[int, Log]) -> list[Fault]:
 
 
 def _gaps(partition: int, log: Log) -> Iterator[Fault]:
-    """(3) Positions count 1, 2, 3 in a partition, versions in each stream."""
-    versions: Counter[str] = Counter()
-    for expected, event in enumerate(log, start=1):
-        if event.position != expected:
+    """(3) Positions count 1, 2, 3 in a partition, versions in each stream. Exactly as many numbers may be
+    absent as the deletion records account for."""
+    records = _newest_records(log)
+    versions = Counter({s: record_of(e.data, e.metadata)[1].first_version - 1 for s, e in records.items()})
+    superseded = max((event.version for event in records.values()), default=0) - len(records)
+    absent, expected = versions.total() + superseded, 1
+    for event in _live(log):
+        if not expected <= event.position <= expected + absent:
             yield Fault(
                 "gap", f"partition {partition}: position {event.position} where {expected} should be"
             )
             return  # all later positions are off by the same amount
+        absent -= event.position - expected
+        expected = event.position + 1
+        if event.stream.startswith(DELETIONS):
+            continue
         versions[event.stream] += 1
         if event.version != versions[event.stream]:
             yield Fault(
@@ -102,6 +124,8 @@ def _gaps(partition: int, log: Log) -> Iterator[Fault]:
                 f" (partition {partition}, position {event.position})",
             )
             versions[event.stream] = event.version
+    if absent:
+        yield Fault("gap", f"partition {partition}: {absent} deleted events have no position")
 
 
 def _against_history(history: History, stored: Sequence[Event]) -> Iterator[Fault]:

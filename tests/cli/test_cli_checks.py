@@ -18,6 +18,7 @@ from allsource.cli.drill.history import (
     Written,
     longest_outage,
 )
+from allsource.storage.model.deletions import DeletionState, truncation
 from allsource.storage.model.events import JSON, Event
 
 PARTITION = 3
@@ -267,3 +268,27 @@ def test_history_finds_the_acknowledgements_from_a_moment_on(builder: HistoryBui
     ended = [attempt.ended for attempt in builder.history.attempts if attempt.outcome == ACKNOWLEDGED]
     assert builder.history.since(PARTITION, ended[2]) == ended[2:]
     assert builder.history.since(PARTITION + 1, 0.0) == []
+
+
+def truncated_log() -> list[Event]:
+    """Four events of a stream that was truncated before versions 2 and 3, as a reader gets them."""
+    log = [stored(Written("s", bytes([n]) * 16, b"1"), Place(n, n)) for n in (3, 4)]
+    for number, before in enumerate((2, 3), 1):
+        record = Written("$deletions/3-0", bytes([4 + number]) * 16, truncation("s", before).encode())
+        event = stored(record, Place(number, 4 + number))
+        log.append(event._replace(metadata=DeletionState(before).encode()))
+    return log
+
+
+def test_deleted_events_and_superseded_records_are_neither_gaps_nor_differences() -> None:
+    log = truncated_log()
+    scavenged = [*log[:2], log[3]]
+    assert judge(History(), {PARTITION: log}) == judge(History(), {PARTITION: scavenged}) == []
+    assert compare(PARTITION, {"a": log, "b": scavenged}) == []
+
+
+@pytest.mark.parametrize("lost", [0, 1, 3])
+def test_a_deletion_excuses_no_other_gap(lost: int) -> None:
+    log = truncated_log()
+    del log[lost]
+    assert {fault.kind for fault in judge(History(), {PARTITION: log})} == {"gap"}

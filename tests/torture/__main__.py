@@ -7,6 +7,10 @@ each partition must be hosted and led as the cluster map specifies, and accept w
 checker reads back every replica and compares it with the writers' results: nothing may be lost, duplicated,
 reordered or stale.
 
+Other writers truncate, delete and erase their own streams throughout, and the nodes scavenge
+(`deletions`). No read may return what they removed, and after `allsource scavenge --wait` no file may hold
+it.
+
 At even intervals the cluster is checkpointed under load, checked in the same way, and stopped. A new
 cluster of three to five nodes is restored from the checkpoints, and the same streams continue there
 (`restores`).
@@ -24,7 +28,7 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from math import ceil
 from pathlib import Path
 from uuid import uuid4
@@ -35,8 +39,10 @@ from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.numbers import percentile, ranges
 from allsource.cli.targets import connect
+from allsource.storage.model.partition import DELETIONS
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
+from tests.torture.deletions import Deleter, judge_deletions, judge_files, judge_returned
 from tests.torture.restores import Backup, judge_restore, surviving
 from tests.torture.steps import MEMBERS_MIN, Steps
 
@@ -45,6 +51,10 @@ PATIENCE_S = 90.0
 MINUTES_PER_RESTORE = 3
 WRITERS_PAUSE_S = 0.4
 """The pause of each of the 128 writers. An hour produces a million events for `verify` and the checker."""
+DELETERS, DELETED = 8, "deleted-"
+"""How many writers remove events, and the prefix of their streams."""
+WINDOW_MS = 15_000
+"""The deduplication window: longer than any fault, and short enough for gaps to appear."""
 
 
 class Torture:
@@ -62,6 +72,8 @@ class Torture:
         self._settled_s = 0.0
         self._checkpoints: list[Path] = []
         self._backup: Backup | None = None
+        self._removed: set[bytes] = set()
+        """The markers whose removal was acknowledged before a backup began, or in the last cluster."""
 
     async def run(self, minutes: float, restores: int) -> None:
         """The restores divide the time evenly. All of them take place, however slow the steps are."""
@@ -69,7 +81,12 @@ class Torture:
             folder = self._directory / f"cluster-{number}"
             folder.mkdir()
             config = write_lan_config(
-                folder, self._lan, cluster_name="torture", cluster_id=str(uuid4()), secret="torture-secret"
+                folder,
+                self._lan,
+                cluster_name="torture",
+                cluster_id=str(uuid4()),
+                secret="torture-secret",
+                scavenge={"deduplication_window_ms": WINDOW_MS},
             )
             async with LanCluster(config, self._lan) as cluster:
                 until = 60 * minutes * (number + 1) / (restores + 1)
@@ -81,7 +98,7 @@ class Torture:
             f"{self._done.total()} steps ({steps}); {self._done['restore']} restores; {len(self._waits)} "
             f"acknowledged, p50 {1000 * percentile(self._waits, 50):.0f} p99 "
             f"{1000 * percentile(self._waits, 99):.0f} ms; settled {self._settled_s:.1f} s after the last; "
-            f"{self._compared} copies compared"
+            f"{self._compared} copies compared; {len(self._removed)} events removed"
         )
 
     async def _torture(self, cluster: LanCluster, until: float, *, is_last: bool) -> None:
@@ -98,6 +115,16 @@ class Torture:
                 pause_s=WRITERS_PAUSE_S,
             )
             writers.start()
+            deleters = [
+                Deleter(
+                    client,
+                    f"{DELETED}{self._done['restore']}-{number}",
+                    random.Random(self._chance.random()),
+                    self._clock,
+                )
+                for number in range(DELETERS)
+            ]
+            deleting = asyncio.gather(*[deleter.run() for deleter in deleters])
             await writers.all_accept(-1.0, PATIENCE_S)
             if self._backup is not None:  # new replicas replay the old cluster's configurations
                 await steps.join()
@@ -106,6 +133,7 @@ class Torture:
             while self._clock() < until:
                 self._note(await steps.take_one(), steps)
             await steps.make_well()
+            await self._search_files(steps, deleters)
             began = self._clock()
             if not is_last:
                 self._checkpoints = await steps.checkpoint()
@@ -114,11 +142,23 @@ class Torture:
             if silent := await writers.all_accept(writers.now(), PATIENCE_S):
                 self.complaints.append(f"made well, and no writes in partitions {ranges(silent)}")
             await writers.stop()
+            for deleter in deleters:
+                deleter.stopping = True
+            await asyncio.wait_for(deleting, PATIENCE_S)
         attempts = writers.history.attempts
         self._waits += [one.ended - one.started for one in attempts if one.outcome == ACKNOWLEDGED]
         history, logs = History([*inherited, *attempts]), await self._read_back(cluster)
         self._complain(judge(history, logs))
-        self._backup = Backup(began, history, logs)
+        self._complain(judge_deletions(deleters, logs))
+        self._removed |= {m for one in deleters for m, at in one.removed.items() if is_last or at < began}
+        self._backup = Backup(began, history, _undeleted(logs))
+
+    async def _search_files(self, steps: Steps, deleters: Sequence[Deleter]) -> None:
+        removed = {marker: at for deleter in deleters for marker, at in deleter.removed.items()}
+        files = await steps.scavenged_files()
+        live = [marker for deleter in deleters for marker in deleter.live.values() if marker]
+        self._complain(judge_files(removed, live, files))
+        self._note("search", steps)
 
     async def _found(self, cluster: LanCluster, steps: Steps) -> list[Attempt]:
         """Start the cluster, from the backup if there is one. Returns the history that it continues."""
@@ -128,7 +168,7 @@ class Torture:
         await steps.found(self._chance.randrange(MEMBERS_MIN, NODES), self._checkpoints)
         self._note("restore", steps)
         logs = await self._read_back(cluster)
-        self._complain(judge_restore(self._backup, logs))
+        self._complain(judge_restore(self._backup, _undeleted(logs)))
         return list(surviving(self._backup, logs))
 
     async def _read_back(self, cluster: LanCluster) -> Mapping[int, Log]:
@@ -137,6 +177,7 @@ class Torture:
         copies = await read_back(cluster)
         self._compared += copies.compared
         self._complain(copies.faults)
+        self._complain(judge_returned(self._removed, copies.logs))
         return copies.logs
 
     def _note(self, name: str, steps: Steps) -> None:
@@ -145,6 +186,11 @@ class Torture:
 
     def _complain(self, faults: Iterable[Fault]) -> None:
         self.complaints += [f"{fault.kind}: {fault.detail}" for fault in faults]
+
+
+def _undeleted(logs: Mapping[int, Log]) -> Mapping[int, Log]:
+    """The events of the streams from which nothing is removed. Only they form a prefix after a restore."""
+    return {p: [e for e in log if not e.stream.startswith((DELETED, DELETIONS))] for p, log in logs.items()}
 
 
 def main() -> int:

@@ -91,6 +91,7 @@ class Steps:
     async def take_one(self) -> str:
         """Run a random step and return its name."""
         steps = [self.kill, self.kill, self.kill_two, self.pause, self.cut, self.cut, self.damage]
+        steps += [self.scavenge] * 2
         if len(self.members) > MEMBERS_MIN:
             steps += [self.leave, self.replace]
         else:
@@ -129,6 +130,19 @@ class Steps:
         await SCENARIOS[self._chance.choice(CUTS)].cut(self._lan, self._chance)
         await asyncio.sleep(self._chance.uniform(0.3, 4))
         self._lan.heal()
+
+    async def scavenge(self) -> None:
+        """Start a scavenge on the nodes that respond, and kill one of them."""
+        await _command("scavenge", "--config", self._cluster.config)
+        await self.kill()
+
+    async def scavenged_files(self) -> list[Path]:
+        """Scavenge every member completely, and list their files. Requires a healthy cluster without
+        checkpoints."""
+        report = await _command("scavenge", "--wait", "--config", self._cluster.config)
+        assert report.get("ok"), f"the scavenge is incomplete: {report}"
+        folders = [self._cluster.settings.node(node_id).data_dir for node_id in self.members]
+        return [path for folder in folders for path in folder.rglob("*") if path.is_file()]
 
     async def checkpoint(self) -> list[Path]:
         """Take a backup, often while a node is killed, paused or joining. Requires a healthy cluster: then
