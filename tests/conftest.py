@@ -9,8 +9,8 @@ import pytest
 import structlog
 from hypothesis import settings
 
+from tests.addresses import impostors, names
 from tests.load_tolerant_loop import LoadTolerantLoop
-from tests.network import impostors, names
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
 
 __all__ = ["_leaves_no_process", "_session_leaves_no_process", "impostors", "names"]

@@ -17,7 +17,7 @@ from allsource.client import Client, NewEvent
 from allsource.cluster.membership.changes import founding_map
 from allsource.node import loopback_watch
 from allsource.node.loopback_watch import loopback_hosts, warn_about_loopback
-from tests.network import names
+from tests.addresses import names
 from tests.node.members import until
 from tests.node.test_daemon import Nodes, _quiet, settings_in
 

@@ -25,9 +25,9 @@ from allsource.cluster.transport.server import Server
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded
 from allsource.storage.model.events import BINARY, NewEvent
+from tests.addresses import NameServer
 from tests.cluster.live import Recorder, Route, serve, until
 from tests.cluster.protocol.wire_samples import BEAT, dialler
-from tests.network import NameServer
 
 pytestmark = pytest.mark.usefixtures("hang_up")
 

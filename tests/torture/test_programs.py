@@ -1,0 +1,18 @@
+"""The long runs are not part of any suite, so check at least that they start."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.parametrize("program", ["tests.torture", "tests.network"])
+def test_a_long_run_starts(program):
+    command = [sys.executable, "-m", program, "--help"]
+    ran = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False
+    )
+    assert ran.returncode == 0, ran.stderr
