@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from allsource.config import compat
 from allsource.storage.model.answers import AppendedStream as AppendedStream
 from allsource.storage.model.answers import AppendResult as AppendResult
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
@@ -241,6 +241,12 @@ def deletion_summary(deleted: int, first_version: int = 1) -> Run:
     return Run("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
 
 
+def removals_summary(removals: Removals) -> Run:
+    """The `deletion_summary` for a read of only a stream's metadata, which also has its removals."""
+    first_version, is_truncated, erased = removals
+    return Run("", first_version, 1 + is_truncated, erased, 0, 0, 0, _NO_EVENTS)
+
+
 def _summary_in(runs: Sequence[Run]) -> Run:
     return runs[-1] if runs and not runs[-1].chunk.count else _NOTHING_DELETED
 
@@ -274,6 +280,14 @@ class StreamPage(NamedTuple):
     def first_version(self) -> int:
         """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
         return _summary_in(self.runs).first_version
+
+    @property
+    def removals(self) -> Removals | None:
+        """What was removed from the stream, if the page has a `removals_summary`."""
+        run = _summary_in(self.runs)
+        if not run.first_position:
+            return None
+        return Removals(run.first_version, run.first_position > 1, run.first_tag_number)
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""

@@ -24,7 +24,7 @@ from allsource.cluster.protocol.requests import (
     deletion_summary,
     of_types,
 )
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.answers import StreamInfo, with_removals
 from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
@@ -76,6 +76,8 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
 def info_of(page: StreamPage) -> StreamInfo:
     """The stream metadata in a page."""
     info = StreamInfo(page.stream, page.partition, page.current_version, page.created_us, page.updated_us)
+    if (removals := page.removals) is not None:
+        return with_removals(info, removals)
     return info.beginning_at(page.first_version)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
@@ -98,6 +99,38 @@ class _TruncatedStreamInfo(StreamInfo):
     """Holds the first version outside the tuple, which programs unpack into five names."""
 
     _first_version: int
+    _removals: Removals
+
+
+class Removals(NamedTuple):
+    """What was removed from a stream. The value changes whenever more is removed."""
+
+    first_version: int = 1
+    is_truncated: bool = False
+    """Whether the beginning is missing. That is not so for a stream that was deleted and reopened."""
+    erased: int = 0
+    """How many of the remaining events are erased."""
+
+    @classmethod
+    def of(cls, first_version: int, deleted_at: int, erased: Iterable[tuple[int, int]]) -> Removals:
+        """Summarize the fields of a `DeletionState`."""
+        return cls(
+            first_version, first_version > deleted_at + 1, sum(high - low + 1 for low, high in erased)
+        )
+
+
+def with_removals(info: StreamInfo, removals: Removals) -> StreamInfo:
+    """The same metadata with these removals."""
+    if removals == Removals():
+        return info
+    described = _TruncatedStreamInfo(*info)
+    described._first_version, described._removals = removals.first_version, removals
+    return described
+
+
+def removals_of(info: StreamInfo) -> Removals:
+    """The removals in a result of `stream_info`. Other calls report only the first version."""
+    return getattr(info, "_removals", None) or Removals(info.first_version, info.first_version > 1)
 
 
 class PartitionStats(NamedTuple):
@@ -121,6 +154,15 @@ class PartitionStats(NamedTuple):
     def newest_update(self) -> datetime | None:
         """When its newest event was appended."""
         return None if self.newest_update_us is None else as_datetime(self.newest_update_us)
+
+
+class ScavengeResult(NamedTuple):
+    """What one call of a repository's `scavenge` did, apart from earlier work in the background."""
+
+    expired_events: int
+    """How many events the retention policies deleted."""
+    removed_bytes: int
+    """The stored size of what was removed."""
 
 
 compat.keep_dataclass_functions(AppendResult)

@@ -222,6 +222,17 @@ class EventsDeleted(Rejected):
     code = "events_deleted"
 
 
+def overtaken(stream: str, wanted: int, first_version: int) -> EventsDeleted:
+    """The error for a reader that needs version `wanted` next, when the stream now begins later."""
+    return EventsDeleted(
+        f"versions {wanted} to {first_version - 1} of stream {stream!r} were deleted while it was being"
+        " read; read it again",
+        stream=stream,
+        count=first_version - wanted,
+        first_version=first_version,
+    )
+
+
 class UpgradeRequired(Rejected):
     """Some nodes run a version without this feature. `details["nodes"]` lists those that are known."""
 

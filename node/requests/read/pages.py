@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     StreamsPage,
     TagPage,
+    removals_summary,
 )
 from allsource.config.schema import Limits
 from allsource.node.requests.entries import RecentEntries
@@ -34,7 +35,7 @@ from allsource.node.requests.read.listing import Listing
 from allsource.node.requests.read.rereads import Rereads
 from allsource.node.requests.read.runs import Axis, RunsOfPage, StreamAxis, TagAxis
 from allsource.node.requests.read.scans import Scan
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.deletions import INTACT, DeletionViews, Records
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import NotFound
@@ -120,6 +121,9 @@ class Pages:
         else:
             if state.forever or not request.waits:
                 state.check_readable(stream, info.current_version)
+            if not request.limit and state is not INTACT:
+                removals = Removals.of(state.first_version, state.deleted_at, state.erased)
+                return StreamPage(*info, 0, request.forward, (removals_summary(removals),))
             next_from = _collect(
                 page, axis, request.forward, request.from_version, last, state.first_version
             )
