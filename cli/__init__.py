@@ -5,6 +5,7 @@ what users get. Nothing that a node needs in order to serve belongs here.
 
 Commands:
 - `basic` (status, append, read), `streams`, `groups`, `transfer` (tail, export, import)
+- `remove` (truncate, delete, erase)
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `backup`, `checkpoint`, `restore`, `scavenge`, `verify`, `recover` (unsafe-recover)
 - `drill`, `bench`, `compile`

@@ -24,7 +24,7 @@ from allsource.cli.control.security import ask_members, echo_security, security_
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
-from allsource.cli.output import echo, echo_json, echo_table, say
+from allsource.cli.output import echo, echo_json, echo_table, note, say
 from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import AccessDenied, Client, GroupState, Unavailable
@@ -261,7 +261,7 @@ def read(
 
     Each line shows an event's version, time, type and data. With --partition, the line starts with the
     position and the stream; with --tag, with the tag number and the stream. Data is shown as written, with
-    unprintable characters escaped.
+    unprintable characters escaped. An erased event shows (erased).
     """
     if [stream, partition, tag].count(None) != 2:
         raise click.UsageError("specify exactly one of STREAM, --partition N and --tag TAG")
@@ -293,12 +293,20 @@ async def _read(target: Target, wanted: _ReadOptions, *, as_json: bool) -> None:
     left = wanted.limit
     async with AsyncExitStack() as closing:
         client = await closing.enter_async_context(target.connect())
+        if wanted.stream is not None and not as_json:
+            await _note_truncation(client, wanted.stream, wanted)
         events = await closing.enter_async_context(aclosing(_events(client, wanted)))
         async for event in events:
             echo(show(event))
             left = None if left is None else left - 1
             if left == 0:
                 return
+
+
+async def _note_truncation(client: Client, stream: str, wanted: _ReadOptions) -> None:
+    first = (await client.stream_info(stream, consistency=wanted.consistency)).first_version
+    if first > 1:
+        note(f"the stream begins at version {first}; its earlier events were deleted")
 
 
 async def _events(client: Client, wanted: _ReadOptions) -> AsyncGenerator[Event, None]:

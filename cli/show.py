@@ -39,6 +39,8 @@ def tag_line(event: Event) -> str:
 def _line(begin: str, event: Event) -> str:
     text = _text(event.data, binary=event.encoding == BINARY)
     shown = printable(text) if text is not None else f"base64:{base64.b64encode(event.data).decode()}"
+    if event.erased:
+        shown = "(erased)"
     return "\t".join((begin, rfc3339(event.timestamp_us), printable(event.type), shown))
 
 
@@ -53,6 +55,7 @@ def event_json(event: Event) -> str:
         **({"tag": tag_of(event.stream), "tag_number": event.tag_number} if event.tag_number else {}),
         "type": event.type,
         "timestamp": rfc3339(event.timestamp_us),
+        **({"erased": True} if event.erased else {}),
     }
     members = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in facts.items()]
     members += _json_members("data", "encoding", event.data, binary=event.encoding == BINARY)

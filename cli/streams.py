@@ -35,7 +35,7 @@ def streams(
     """List streams, sorted by name.
 
     With PREFIX, lists only the streams whose names start with it. Each line shows a stream's version, the
-    time of its newest event, and its name.
+    time of its newest event, and its name. If earlier events were deleted, the first version follows.
     """
     run_loop(_list(target, prefix, after, limit, partition, "local" if local else "linearizable", as_json))
     return 0
@@ -67,12 +67,14 @@ async def _list(
 
 def _show(info: StreamInfo, as_json: bool) -> None:
     if not as_json:
-        echo(f"{info.current_version}\t{rfc3339(info.updated_us)}\t{printable(info.stream)}")
+        first = f"\tfrom version {info.first_version}" if info.first_version > 1 else ""
+        echo(f"{info.current_version}\t{rfc3339(info.updated_us)}\t{printable(info.stream)}{first}")
         return
     echo_json(
         {
             "stream": info.stream,
             "partition": info.partition,
+            "first_version": info.first_version,
             "current_version": info.current_version,
             "created_at": rfc3339(info.created_us),
             "updated_at": rfc3339(info.updated_us),

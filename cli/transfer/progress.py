@@ -19,9 +19,10 @@ OUTAGE_REPORT_S = 2.0
 
 class ProgressLine:
     """Counts events and shows the count: in place on a terminal, otherwise as occasional lines. `doing` is
-    the verb, such as "exported"."""
+    the verb, such as "exported", and `things` says what is counted."""
 
-    def __init__(self, doing: str) -> None:
+    def __init__(self, doing: str, things: str = "events") -> None:
+        self._things = things
         self.events = 0
         self._doing = doing
         self._begun = self._shown_at = time.monotonic()
@@ -36,7 +37,7 @@ class ProgressLine:
             return
         self._shown_at = now
         rate = self.events / (now - self._begun)
-        line = f"{self._doing} {self.events:,} events, {rate:,.0f}/s"
+        line = f"{self._doing} {self.events:,} {self._things}, {rate:,.0f}/s"
         if share is not None:
             line += f", {min(share, 1.0):.0%}"
         if not self._terminal:

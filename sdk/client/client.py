@@ -34,7 +34,7 @@ from allsource.client.consuming.options import Backoff, Options, Poison, Table
 from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
-from allsource.client.errors import ClientClosed
+from allsource.client.errors import ClientClosed, outdated_nodes
 from allsource.client.feed import ClientFeed
 from allsource.client.inflight import InflightLimit
 from allsource.client.opening import compare_seeds, connect_to_one, secret_hint, shut_out, two_clusters
@@ -62,7 +62,7 @@ from allsource.storage.model import deletions
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.append import append_part, deletion_request, partition_of_append, with_time
 from allsource.storage.model.arguments import flag, seconds, whole_number
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import stream_of_group
@@ -335,7 +335,13 @@ class Client:
         dispatcher = self._open_dispatcher()
         request = deletion_request(command, new_event_id(), dispatcher.map.partitions)
         partition = partition_of_append(request, dispatcher.map.partitions)
-        return await self._append(dispatcher, request, partition, wait_s, as_is=True)
+        try:
+            return await self._append(dispatcher, request, partition, wait_s, as_is=True)
+        except (InvalidRequest, AccessDenied) as error:
+            if repr(request.parts[0].stream) not in error.message:
+                raise
+        # A node of release 103af6a took the deletion for an append to a reserved stream.
+        raise outdated_nodes(await self.cluster())
 
     def _append(
         self,

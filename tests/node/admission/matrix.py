@@ -275,6 +275,11 @@ COMMANDS = [
     Command("export NEW --prefix order-", READ_ORDERS),
     Command("import ORDERS --again", frozenset({"importer"})),  # it compares, and moves a mark
     Command("import LINES", APPEND_ORDERS),
+    Command("truncate order-1 --before 1 --yes", DELETE_ORDERS),
+    Command("truncate --prefix order- --before 2 --dry-run", frozenset({"order-deleter"})),  # it lists them
+    Command("erase order-1 --yes", DELETE_ORDERS),
+    Command("erase --tag order-7 --yes", frozenset({"order-deleter"})),
+    Command("delete invoice-1 --dry-run", DELETE_ALL),
     Command("groups list", CONSUME_ALL | OPS),
     Command("groups show billing", CONSUME_BILLING | OPS),
     Command("groups pause billing", CONSUME_BILLING),
