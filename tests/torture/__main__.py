@@ -53,7 +53,7 @@ WRITERS_PAUSE_S = 0.4
 """The pause of each of the 128 writers. An hour produces a million events for `verify` and the checker."""
 DELETERS, DELETED = 8, "deleted-"
 """How many writers remove events, and the prefix of their streams."""
-WINDOW_MS = 15_000
+WINDOW = "15s"
 """The deduplication window: longer than any fault, and short enough for gaps to appear."""
 
 
@@ -86,7 +86,7 @@ class Torture:
                 cluster_name="torture",
                 cluster_id=str(uuid4()),
                 secret="torture-secret",
-                scavenge={"deduplication_window_ms": WINDOW_MS},
+                scavenge={"deduplication_window": WINDOW},
             )
             async with LanCluster(config, self._lan) as cluster:
                 until = 60 * minutes * (number + 1) / (restores + 1)
