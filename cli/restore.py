@@ -188,7 +188,8 @@ def restore(
             f" {_listed([str(p.path) for p in places])}"
         )
         if archive is not None:
-            say(f"from backup {backup_id}; restore the nodes of other machines with --backup {backup_id}")
+            others = f"; restore the other nodes with --backup {backup_id}" if wanted else ""
+            say(f"from backup {backup_id}{others}")
         for text in _guarantee(point, omitted, rewound):
             say(text)
         for path, numbers in ignored.items():

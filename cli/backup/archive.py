@@ -72,6 +72,12 @@ class Archive:
         folders = {one: folder for folder in (UNFINISHED, BACKUPS) for one in self.ids(folder)}
         return sorted(folders.items())
 
+    def lost(self) -> list[str]:
+        """The ids of backups after all known ones that have segments but no manifest."""
+        found = {match[1] for name in self.store.sizes(SEGMENTS) if (match := _SEGMENT.fullmatch(name))}
+        newest = max((_number(backup_id) for backup_id, _ in self.history()), default=0)
+        return sorted(backup_id for backup_id in found if _number(backup_id) > newest)
+
     def manifest(self, backup_id: str, folder: str = BACKUPS) -> Manifest:
         """Raises `Corrupt`."""
         name = f"{folder}/{backup_id}.json"
@@ -165,4 +171,8 @@ class Archive:
 
 def id_after(newest: str | None) -> str:
     """A new id that sorts after `newest`."""
-    return f"{int(newest.partition('-')[0]) + 1 if newest else 1:08d}-{token_hex(4)}"
+    return f"{_number(newest) + 1 if newest else 1:08d}-{token_hex(4)}"
+
+
+def _number(backup_id: str) -> int:
+    return int(backup_id.partition("-")[0])

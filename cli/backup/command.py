@@ -114,6 +114,8 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     ids = archive.complete(wanted)
     with showing("verified") as line:
         faults = archive.verify([wanted] if wanted else ids, line.passed)
+    if wanted is None:
+        faults |= {one: [f"{BACKUPS}/{one}.json is missing"] for one in archive.lost()}
     is_intact = not any(faults.values())
     if as_json:
         echo_json({"ok": is_intact, "backups": [{"id": one, "faults": faults[one]} for one in faults]})

@@ -234,6 +234,7 @@ class _Copy:
         progress: Callable[[int, float | None], None],
     ) -> None:
         self.copied_bytes = 0
+        self._has_written = False
         self._nodes = nodes
         self._archive = archive
         self._manifest = manifest
@@ -268,7 +269,7 @@ class _Copy:
     async def suspend(self) -> None:
         """Store the progress for the next command, or leave no trace if there is none."""
         await self._saved()
-        if self.copied_bytes:
+        if self._has_written:
             await asyncio.to_thread(self._archive.save, self._manifest, UNFINISHED)
         else:
             await asyncio.to_thread(self._archive.discard, self._manifest.id, UNFINISHED)
@@ -328,6 +329,7 @@ class _Copy:
 
     async def _store(self, partition: int, entries: list[Entry], end: LogEnd, as_of: int) -> None:
         segment, content = encode_segment(self._manifest.id, entries, end, as_of)
+        self._has_written = True  # the thread completes the file even if this task is cancelled
         await asyncio.to_thread(self._archive.store.write, segment.name, content)
         self._manifest.logs[partition].append(segment)
         self.copied_bytes += segment.size

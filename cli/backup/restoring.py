@@ -39,6 +39,8 @@ class BackupRestore(Restore):
         self._events_read = 0
         self.warnings: list[str] = []
         ids = archive.complete(backup_id)
+        if backup_id is None and (lost := archive.lost()):
+            raise Corrupt(f"the manifest of the newest backup, {lost[-1]}, is missing; {_ADVICE}")
         self.manifest = manifest = self._choose([backup_id] if backup_id else ids, until_us)
         partitions = range(len(manifest.logs))
         self.source = Format(manifest.cluster_id, "", "", len(partitions), manifest.taken)
