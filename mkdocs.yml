@@ -47,6 +47,7 @@ nav:
       - Monitoring: operating/monitoring.md
       - Membership: operating/membership.md
       - Backup and restore: operating/backup-and-restore.md
+      - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
       - Export and import: operating/export-import.md
       - Upgrade: operating/upgrades.md

@@ -4,7 +4,7 @@ Commands reach a cluster only as users do, through `allsource.client` and the HT
 what users get. Nothing that a node needs in order to serve belongs here.
 
 Commands:
-- `basic` (status, append, read), `streams`, `groups`, `transfer` (tail, export, import)
+- `basic` (status, append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
 - `remove` (truncate, delete, erase)
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `backup`, `checkpoint`, `restore`, `scavenge`, `verify`, `recover` (unsafe-recover)

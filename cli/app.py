@@ -45,6 +45,7 @@ _COMMANDS = {
     "delete": ("remove.command", "delete"),
     "erase": ("remove.command", "erase"),
     "groups": ("groups", "groups"),
+    "retention": ("retention", "retention"),
     "config": ("configure", "config"),
     "certs": ("certs.command", "certs"),
     "users": ("users.command", "users"),

@@ -80,6 +80,11 @@ def status(target: Target, as_json: bool, security: bool) -> int:
         say(f"TRANSITIONAL: {status.transition}")
     for warning in status.clock_warnings:
         say(f"CLOCK: {warning}")
+    for hold in view.get("retention_holds", ()):
+        say(
+            f"RETENTION: consumer group {hold['group']!r} holds back {hold['events']:,} expired events"
+            f" under {hold['prefix']!r}"
+        )
     echo_table("", NODE_COLUMNS, node_rows(status))
     if ownerless := status.ownerless():
         say(

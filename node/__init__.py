@@ -13,6 +13,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     scavenging         starts a scavenge, and reports what still holds deleted data
     cut                the node's part in a consistent cut of all partitions, for checkpoints
     bootstrap/         founding and joining a cluster, and detecting stale data directories
+    retention/         turns the retention policies into deletions
     reconcile/         applies the cluster map, and proposes changes to it
     replica/           runs Raft on the event loop; monitors, quarantine and scrub
     requests/          the path of a request: routing, writes and reads

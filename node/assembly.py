@@ -505,6 +505,7 @@ def _http_app(
         founding_id=participation.view.founding_id,
         insecure=participation.view.insecure_callers if transition_of(settings) else None,
         counts_plain=settings.tls.is_optional,
+        retention=lambda: participation.member.retention if participation.member is not None else None,
         check_old_node=check_old_node,
     )
     app[COMPACT_RETRIES] = settings.http.compact_retries

@@ -30,7 +30,12 @@ from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
 from allsource.node.observe.insecure_callers import InsecureCallers, InsecureCalls
-from allsource.node.observe.prometheus import ClockMetrics, MembershipMetrics, PartitionMetrics
+from allsource.node.observe.prometheus import (
+    ClockMetrics,
+    MembershipMetrics,
+    PartitionMetrics,
+    RetentionMetrics,
+)
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
@@ -157,6 +162,7 @@ class NodeStatus:
             **_modes(self._settings),
             "insecure_calls": self.insecure_calls(),
             "clock_warnings": member.clock_watch.warnings() if member is not None else [],
+            "retention_holds": [one._asdict() for one in member.retention.holds] if member else [],
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
             "has_deletions": self._storage.has_deletions,
@@ -338,6 +344,15 @@ class NodeStatus:
             sum(one.lacks or 0 for move in moves for one in move.catching_up),
             len(self._unavailable(self._member())),
         )
+
+    def retention_figures(self) -> RetentionMetrics:
+        """What retention has deleted, and what consumer groups hold back."""
+        member, held = self._member(), Counter[str]()
+        if member is None:
+            return RetentionMetrics(0, held)
+        for hold in member.retention.holds:
+            held[hold.group] += hold.events
+        return RetentionMetrics(member.retention.deleted_events, held)
 
     def clock_figures(self) -> ClockMetrics:
         """The state of the clocks."""

@@ -34,7 +34,14 @@ from allsource.storage.model.append import TIME_MARK, deletion_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.groups import group_owning, owner_of_mark
-from allsource.storage.model.partition import DELETIONS, GROUPS, OWN, STREAM_ID_BYTES_MAX, tag_of
+from allsource.storage.model.partition import (
+    DELETIONS,
+    GROUPS,
+    OWN,
+    POLICY_STREAM,
+    STREAM_ID_BYTES_MAX,
+    tag_of,
+)
 
 
 class MissingGrant(NamedTuple):
@@ -107,6 +114,8 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
 def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:
     stream = request.stream
     if stream[:1] == OWN:
+        if stream == POLICY_STREAM and "ops" not in rights.roles:
+            return None if "delete" in rights.roles else MissingGrant("delete")
         return _read_own(rights, group_owning(stream))
     return None if rights.read_streams.covers(stream) else MissingGrant("read", "stream", stream)
 

@@ -36,6 +36,7 @@ Routes::
     deletions            truncation, deletion and erasure
     cluster              the cluster map and membership changes
     checkpoints          checkpoints and consistent cuts
+    retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge
     backups              log records for `allsource backup`
     subscriptions/       Server-Sent Events and WebSocket

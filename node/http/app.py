@@ -35,6 +35,7 @@ from allsource.node.http.openapi.document import document
 from allsource.node.http.proxies import Proxies
 from allsource.node.http.queries import Query
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES, Answer, answer, respond
+from allsource.node.http.retention import retention_routes
 from allsource.node.http.scavenge import Scavenging, scavenge_routes
 from allsource.node.http.streams import Streams
 from allsource.node.http.subscriptions.feed import Service
@@ -42,6 +43,7 @@ from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
@@ -78,6 +80,7 @@ def make_app(
     proxies: Proxies | None = None,
     insecure: InsecureCallers | None = None,
     counts_plain: bool = False,
+    retention: Callable[[], Retention | None] = lambda: None,
     scavenging: Scavenging | None = None,
     check_old_node: OldNodeCheck | None = None,
     backups: Backups | None = None,
@@ -91,6 +94,7 @@ def make_app(
     - `scavenging` enables `/v1/scavenge`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
     - `check_old_node` decides whether a node of release 103af6a may join.
+    - `retention` previews changes of the retention policies.
     - `hosts` are the accepted `Host` names.
     - `callers` authenticates requests; without it, no credential is required.
     - `admission` applies per-user limits and fair queueing.
@@ -112,6 +116,7 @@ def make_app(
         *deletion_routes(streams.submit, partitions, audit),
         *subscriptions.routes(),
     ]
+    routes += retention_routes(service, limits, audit, retention)
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)
     if backups is not None:

@@ -49,7 +49,7 @@ from allsource.storage.model.events import (
 )
 from allsource.storage.model.expected import ANY, parse_expected
 from allsource.storage.model.json_text import compacted
-from allsource.storage.model.partition import DELETIONS, check_own_stream, check_stream_id
+from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, check_own_stream, check_stream_id
 
 UUID_FORM = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -140,6 +140,8 @@ def as_format_1_stored(request: AppendRequest) -> AppendRequest:
 def _check_reserved(stream: str, expected: int, limits: Limits) -> None:
     if stream.startswith(DELETIONS):  # only the deletion routes write there, and they audit it
         raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
+    if stream == POLICY_STREAM:
+        raise InvalidRequest(f"stream {stream!r} is reserved for retention policies; use PUT /v1/retention")
     if limits.reserved_streams != "allow":
         check_own_stream(stream, expected)
 

@@ -59,6 +59,8 @@ ROLE_OF: Mapping[str, Role | None] = {
     "GET /v1/partitions/{partition}/marks/{name}": None,
     "GET /v1/tags/{tag}/events": None,
     "GET /v1/subscribe": None,
+    "GET /v1/retention": None,
+    "PUT /v1/retention": None,
     "GET /v1/cluster": None,
     "GET /v1/cluster/map": None,
     "POST /v1/cluster/apply": "admin",

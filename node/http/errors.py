@@ -34,6 +34,7 @@ from allsource.storage.model.errors import (
     NotFound,
     NotOwner,
     OutcomeUnknown,
+    Rejected,
     StreamDeleted,
     TooLarge,
     Unavailable,
@@ -41,6 +42,13 @@ from allsource.storage.model.errors import (
     WrongExpectedTag,
     WrongExpectedVersion,
 )
+
+
+class PreconditionFailed(Rejected):
+    """The resource has changed since the version in `If-Match`."""
+
+    code = "precondition_failed"
+
 
 STATUS_OF = {
     Unauthorized: 401,
@@ -52,6 +60,7 @@ STATUS_OF = {
     NotSigned: 403,
     NotAcceptable: 406,
     WrongCluster: 412,
+    PreconditionFailed: 412,
     TooManyCheckpoints: 409,
     HistoryChanged: 409,
     InvalidRequest: 400,

@@ -47,7 +47,7 @@ from allsource.node.http.shapes import (
 )
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event
-from allsource.storage.model.partition import DELETIONS, OWN, tag_of
+from allsource.storage.model.partition import OWN, is_unlisted, tag_of
 from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"
@@ -206,7 +206,7 @@ def _wanted(page: StreamPage | PartitionPage | TagPage, asked: PageRead) -> list
     """The page's events. A partition shows its deletion records only for a prefix of system streams."""
     events = of_types(page.events(), asked.types, asked.not_types)
     if isinstance(asked, ReadPartition) and asked.prefix[:1] != OWN:
-        return [event for event in events if not event.stream.startswith(DELETIONS)]
+        return [event for event in events if not is_unlisted(event.stream)]
     return events
 
 

@@ -247,6 +247,14 @@ class MoveView(TypedDict):
     catching_up: list[CatchingUp]
 
 
+class RetentionHold(TypedDict):
+    """A consumer group that keeps expired events of a retention policy from being deleted."""
+
+    group: str
+    prefix: str
+    events: _Count
+
+
 class ClusterView(TypedDict):
     """Nodes, partitions and durability, as the responding node sees them."""
 
@@ -266,6 +274,7 @@ class ClusterView(TypedDict):
         list[InsecureCalls] | None, Meta(description="Null for a user without the role `ops` or `admin`.")
     ]
     clock_warnings: list[str]
+    retention_holds: list[RetentionHold]
     replication_factor: int
     map_version: int
     has_deletions: Annotated[

@@ -16,8 +16,10 @@ from allsource.node.admission.users import WITH_CLIENT_SECRET, User, Users
 from allsource.node.audit.deletions import auditing
 from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
+from allsource.node.requests.internal import within
+from allsource.node.retention.policies import NativeChanges
 from allsource.storage.model.errors import AllsourceError, Overloaded
-from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
 
 
 class Connection(Hashable, Protocol):
@@ -52,7 +54,7 @@ class NativeHandler:
 
     `participation` drops consensus messages until this node has joined. `user_of` looks up a user's current
     entry. `accounts` tracks per-user limits. `refused` is called for each request rejected here.
-    `audit` records the deletions of clients.
+    `audit` records clients' deletions and changes of retention policies.
     """
 
     def __init__(
@@ -64,6 +66,7 @@ class NativeHandler:
         audit: Audit | None = None,
     ) -> None:
         self._audit = audit
+        self._policy_changes = None if audit is None else NativeChanges(audit)
         self._participation = participation
         self._user_of = user_of
         self._accounts = accounts
@@ -79,6 +82,9 @@ class NativeHandler:
             if parts and parts[0].stream.startswith(DELETIONS):
                 who = connection.user or WITH_CLIENT_SECRET.name
                 reply = auditing(self._audit, who, connection.origin, request, reply)
+            elif parts and parts[0].stream == POLICY_STREAM and self._policy_changes is not None:
+                self._change_policies(self._policy_changes, connection, request, timeout_ms, reply)
+                return
         if connection.user:
             user = self._user_of(connection.user) or User(connection.user)  # a removed user has no grants
             if (refused := refusal(user, request)) is not None:
@@ -100,6 +106,20 @@ class NativeHandler:
             reply=reply,
             source=connection,
             user=connection.user,
+        )
+
+    def _change_policies(
+        self,
+        changes: NativeChanges,
+        connection: Connection,
+        request: AppendRequest,
+        timeout_ms: int,
+        reply: Reply,
+    ) -> None:
+        name = connection.user
+        user = (self._user_of(name) or User(name)) if name else WITH_CLIENT_SECRET
+        changes.start(
+            within(self._participation.now.submit, timeout_ms), user, connection.origin, request, reply
         )
 
     def on_drain(self, connection: Connection) -> None:

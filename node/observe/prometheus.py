@@ -87,6 +87,13 @@ class ClockMetrics(NamedTuple):
     """How far the newest timestamp in this node's partitions is in the future."""
 
 
+class RetentionMetrics(NamedTuple):
+    """The events that this node's retention has deleted, and those that each consumer group holds back."""
+
+    deleted: int
+    held: Mapping[str, int]
+
+
 class NodeView(Protocol):
     """The node state that `/metrics` exports in addition to the counters."""
 
@@ -115,6 +122,8 @@ class NodeView(Protocol):
         ...
 
     def membership_figures(self) -> MembershipMetrics: ...
+
+    def retention_figures(self) -> RetentionMetrics: ...
 
     def clock_figures(self) -> ClockMetrics: ...
 
@@ -302,6 +311,7 @@ class _NodeCollector(Collector):
             view.waiting_reads,
         )
         yield from _groups(view.group_figures())
+        yield from _retention(view.retention_figures())
         yield _peers(view.peer_states())
         yield from _clocks(view.clock_figures())
         yield from _transition(view)
@@ -507,6 +517,22 @@ def _groups(figures: Mapping[str, GroupMetrics]) -> Iterator[Metric]:
         members.add_metric([name], count)
         behind.add_metric([name], events)
     yield from (members, behind)
+
+
+def _retention(figures: RetentionMetrics) -> Iterator[Metric]:
+    yield CounterMetricFamily(
+        "allsource_retention_deleted_events",
+        "Events that this node, as a leader, deleted under a retention policy.",
+        figures.deleted,
+    )
+    held = GaugeMetricFamily(
+        "allsource_retention_held_events",
+        "Expired events in this node's replicas that wait for the consumer group.",
+        labels=["group"],
+    )
+    for name, events in sorted(figures.held.items()):
+        held.add_metric([name], events)
+    yield held
 
 
 def _peers(states: Mapping[str, str]) -> Metric:

@@ -47,6 +47,7 @@ from allsource.node.requests.routing.forwarding import Forwarding, Peers
 from allsource.node.requests.routing.parking import Parking
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.retention.service import Retention
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
@@ -180,6 +181,16 @@ def build_member(context: ReplicaContext) -> ServingNode:
             read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
             locate=map_store.locate,
         )
+        retention = Retention(
+            storage,
+            driver.replica,
+            core.groups,
+            service.submit,
+            refusal=context.deletion_refusal,
+            steady_us=clocks.steady,
+            cluster_us=lambda: _median_us(cluster_clock, clocks, len(reconciler.map.members)),
+            log=log,
+        )
         return ServingNode(
             driver,
             service,
@@ -197,6 +208,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
                     clock.look,
                     reconciler.look,
                     controller.look,
+                    retention.look,
                     lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
                 ),
                 settings.heartbeat_interval_ms / 1000,
@@ -220,12 +232,13 @@ def build_member(context: ReplicaContext) -> ServingNode:
                 submit=service.submit,
                 quarantine=driver.quarantine,
                 refusal=context.deletion_refusal,
-                apply_policies=lambda: asyncio.sleep(0),
+                apply_policies=retention.apply_now,
                 loop=context.loop,
                 steady_us=clocks.steady,
                 wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
                 log=log,
             ),
+            retention=retention,
             leadership_log=LeadershipLog(log.info, context.loop.call_later),
             cluster_clock=cluster_clock,
             clock_watch=clock,
@@ -248,6 +261,14 @@ def build_member(context: ReplicaContext) -> ServingNode:
         are_shared=context.are_shared,
     )
     return driver.work
+
+
+def _median_us(cluster_clock: ClusterClock, clocks: Clocks, members: int) -> int:
+    """The median of the nodes' clocks, or 0 while this node has peers and knows only its own clock."""
+    wall_us, now = clocks.wall(), clocks.steady()
+    if members > 1 and not cluster_clock.peer_differences(wall_us, now):
+        return 0
+    return wall_us - cluster_clock.difference(wall_us, now)
 
 
 def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, PartitionState]) -> None:

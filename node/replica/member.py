@@ -31,6 +31,7 @@ from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
+from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import DiskFull
 
 _LEAVING_STEP_S = 0.005
@@ -54,6 +55,7 @@ class ServingNode:
         peers: PeerWatch,
         rounds: Rounds,
         scrub: Scrub,
+        retention: Retention,
         scavenger: Scavenger,
         leadership_log: LeadershipLog,
         cluster_clock: ClusterClock,
@@ -78,6 +80,7 @@ class ServingNode:
         self._peers = peers
         self._rounds = rounds
         self.scrub = scrub
+        self.retention = retention
         self.scavenger = scavenger
         self._leadership_log = leadership_log
         self._cluster_clock = cluster_clock
@@ -124,6 +127,7 @@ class ServingNode:
         """Fail the remaining requests, stop the background tasks, and wait for the sync thread."""
         self._rounds.stop()
         self.scrub.stop()
+        self.retention.stop()
         self.scavenger.stop()
         self.controller.stop()
         self.service.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import AppendRequest, ReadRequest
 from allsource.node.requests.context import Reply
@@ -13,6 +13,14 @@ from allsource.storage.model.errors import AllsourceError
 TIMEOUT_MS = 5_000
 
 _T = TypeVar("_T")
+
+
+class Submit(Protocol):
+    """`Service.submit`, as a listener calls it."""
+
+    def __call__(
+        self, request: AppendRequest | ReadRequest, *, timeout_ms: int, forwarded: bool, reply: Reply
+    ) -> None: ...
 
 
 class SubmitOwn(Protocol):
@@ -45,11 +53,14 @@ async def asked(submit: SubmitOwn, request: AppendRequest | ReadRequest, kind: t
     return result
 
 
-def within(submit: SubmitOwn, timeout_ms: int) -> SubmitOwn:
-    """`submit` with a caller's timeout in place of `TIMEOUT_MS`."""
+def within(submit: Submit, timeout_ms: int) -> SubmitOwn:
+    """Adapt a listener's `submit` to `asked`, with the caller's timeout and without `own`."""
+    limit_ms = timeout_ms
 
-    def timed(request: AppendRequest | ReadRequest, **options: Any) -> None:
-        submit(request, **{**options, "timeout_ms": timeout_ms})
+    def timed(
+        request: AppendRequest | ReadRequest, *, timeout_ms: int, forwarded: bool, reply: Reply, own: bool
+    ) -> None:
+        submit(request, timeout_ms=limit_ms, forwarded=forwarded, reply=reply)
 
     return timed
 

@@ -58,6 +58,7 @@ from allsource.storage.model.events import check_event_type
 from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.partition import (
     DELETIONS,
+    POLICY_STREAM,
     check_beginning,
     check_name,
     check_own_stream,
@@ -165,7 +166,7 @@ class Service:
                 partition = partition_of_append(request, self._partition_count)
                 if partition == self._partition_count and not (own or forwarded):
                     check_own_stream(request.parts[0].stream)
-                if request.parts and request.parts[0].stream.startswith(DELETIONS):
+                if request.parts and _is_deletion(request.parts[0].stream):
                     refusal = self.deletion_refusal()
                     if refusal is not None:
                         self._refuse_at_once(refusal, reply)
@@ -330,6 +331,11 @@ class Service:
         for context in self._deadlines.contexts():
             context.lost()
             context.refuse(leaving())
+
+
+def _is_deletion(stream: str) -> bool:
+    """Whether an append to this stream deletes events, now or by a policy."""
+    return stream.startswith("$") and (stream.startswith(DELETIONS) or stream == POLICY_STREAM)
 
 
 def partition_of_read(request: ReadRequest, partition_count: int) -> int:

@@ -72,6 +72,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
 from allsource.storage.model.notices import Notice
+from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [
@@ -117,6 +118,7 @@ __all__ = [
     "PostgresTable",
     "QueueFull",
     "Rejected",
+    "RetentionPolicy",
     "ShuttingDown",
     "SqliteTable",
     "StreamAppend",

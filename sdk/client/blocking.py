@@ -29,6 +29,7 @@ from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.retention import PolicyArguments, RetentionPolicy
 from allsource.storage.subscriptions.subscription import OnDeleted, Start
 
 _T = TypeVar("_T")
@@ -179,6 +180,20 @@ class BlockingClient:
     ) -> AppendResult:
         """See `Client.move_marks`."""
         return self._write(self._client.move_marks(partition, marks, timeout_s=timeout_s))
+
+    def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
+        """See `Client.retention`."""
+        return self._wait(self._client.retention(timeout_s=timeout_s))
+
+    def set_retention(
+        self,
+        policies: PolicyArguments,
+        *,
+        replacing: PolicyArguments | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        """See `Client.set_retention`."""
+        self._write(self._client.set_retention(policies, replacing=replacing, timeout_s=timeout_s))
 
     def truncate(
         self,

@@ -60,13 +60,26 @@ from allsource.cluster.protocol.requests import (
 from allsource.config import compat
 from allsource.storage.model import deletions
 from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.append import append_part, deletion_request, partition_of_append, with_time
+from allsource.storage.model.append import (
+    append_part,
+    deletion_request,
+    partition_of_append,
+    policy_request,
+    with_time,
+)
 from allsource.storage.model.arguments import flag, seconds, whole_number
-from allsource.storage.model.errors import AccessDenied, InvalidRequest
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, new_event_id
-from allsource.storage.model.expected import Expectation
+from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.groups import stream_of_group
-from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
+from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag, partitions_of
+from allsource.storage.model.retention import (
+    Policies,
+    PolicyArguments,
+    RetentionPolicy,
+    policies_of,
+    stored_policies,
+)
 from allsource.storage.model.subscriptions import selection_of
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
@@ -330,17 +343,52 @@ class Client:
         """Remove the data and metadata of these versions, or of all. The events remain, as `erased`."""
         return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
 
+    async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
+        """Return the cluster's retention policies."""
+        return list((await self._policies(timeout_s))[0])
+
+    async def set_retention(
+        self,
+        policies: PolicyArguments,
+        *,
+        replacing: PolicyArguments | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Replace all retention policies. The cluster applies them in the background.
+
+        To guard against a lost update, pass the result of `retention` as `replacing`: the call then raises
+        `WrongExpectedVersion` if the policies have changed since.
+        """
+        new, known = policies_of(policies), None if replacing is None else policies_of(replacing)
+        old, version = await self._policies(timeout_s)
+        if known not in (None, old):
+            raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", version)
+        if new != old:
+            request = policy_request(new, new_event_id(), ANY if known is None else version)
+            await self._append_reserved(request, timeout_s)
+
+    async def _policies(self, timeout_s: float | None) -> tuple[Policies, int]:
+        try:
+            page = await self.read_stream(POLICY_STREAM, limit=1, backward=True, timeout_s=timeout_s)
+        except NotFound:
+            return (), 0
+        found = [stored_policies(event.type, event.data) for event in page.events]
+        return found[0] if found else (), page.current_version
+
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None) -> AppendResult:
+        request = deletion_request(command, new_event_id(), self._open_dispatcher().map.partitions)
+        return await self._append_reserved(request, timeout_s)
+
+    async def _append_reserved(self, request: AppendRequest, timeout_s: float | None) -> AppendResult:
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         dispatcher = self._open_dispatcher()
-        request = deletion_request(command, new_event_id(), dispatcher.map.partitions)
         partition = partition_of_append(request, dispatcher.map.partitions)
         try:
             return await self._append(dispatcher, request, partition, wait_s, as_is=True)
         except (InvalidRequest, AccessDenied) as error:
             if repr(request.parts[0].stream) not in error.message:
                 raise
-        # A node of release 103af6a took the deletion for an append to a reserved stream.
+        # A node of release 103af6a took the request for an append to a reserved stream.
         raise outdated_nodes(await self.cluster())
 
     def _append(

@@ -28,7 +28,7 @@ from allsource.storage.model.answers import StreamInfo, with_removals
 from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
-from allsource.storage.model.partition import DELETIONS, OWN
+from allsource.storage.model.partition import OWN, is_unlisted
 
 PAGE_RAW_MAX = 64 << 20
 """The maximum unpacked size of a page. It equals the client's frame limit, and nodes apply the same
@@ -69,7 +69,7 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
     assert isinstance(asked, ReadPartition)
     if asked.prefix[:1] == OWN or WITH_NOTICES in asked.not_types:
         return page
-    runs = [run for run in page.runs if not run.stream.startswith(DELETIONS)]
+    runs = [run for run in page.runs if not is_unlisted(run.stream)]
     return page if len(runs) == len(page.runs) else page._replace(runs=tuple(runs))
 
 

@@ -250,7 +250,7 @@ def policies_set_by(request: AppendRequest) -> Policies:
     """The policies in an untrusted append to `POLICY_STREAM`. Raises `InvalidRequest`."""
     part = request.parts[0]
     is_alone = len(request.parts) == 1 and not request.marks and part.stream == POLICY_STREAM
-    return policies_in(part.chunks if is_alone and part.expected >= 0 else ())
+    return policies_in(part.chunks if is_alone and part.expected != EXISTS else ())
 
 
 def with_time(request: AppendRequest, timestamp_us: int) -> AppendRequest:

@@ -33,11 +33,11 @@ from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_exp
 from allsource.storage.model.log import MarkAt, StreamHead
 from allsource.storage.model.partition import (
     DELETION_MARKS,
-    DELETIONS,
     OWN,
     check_stream_id,
     deletions_stream,
     is_system_stream,
+    is_unlisted,
 )
 from allsource.storage.model.recent import Recent
 
@@ -123,11 +123,11 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
 def listed(
     infos: Iterable[StreamInfo], state_of: Callable[[str], DeletionState], prefix: str
 ) -> list[StreamInfo]:
-    """A listing without deleted streams, and without deletion streams unless `prefix` asks for them."""
+    """A listing without deleted streams, and without unlisted streams unless `prefix` asks for them."""
     return [
         info.beginning_at(state.first_version)
         for info in infos
-        if prefix[:1] == OWN or not info.stream.startswith(DELETIONS)
+        if prefix[:1] == OWN or not is_unlisted(info.stream)
         if (state := state_of(info.stream)).head_version(info.current_version) > 0
     ]
 

@@ -8,7 +8,7 @@ from typing import Literal
 
 from allsource.storage.model.deletions import record_of
 from allsource.storage.model.events import Event
-from allsource.storage.model.partition import DELETIONS, deletions_stream
+from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, deletions_stream
 
 _stream_of = attrgetter("stream")
 
@@ -50,10 +50,11 @@ def is_record(event: Event) -> bool:
 
 
 def without_records(events: list[Event], partition: int, partition_count: int) -> list[Event]:
-    """A partition's events without its deletion records. Returns `events` itself if it holds none."""
+    """A partition's events without deletion records and policies, or `events` itself if it has none."""
     if partition >= partition_count:
         return events
     records = deletions_stream(partition, partition_count)
-    if records not in map(_stream_of, events):
+    hidden = {records, POLICY_STREAM}
+    if hidden.isdisjoint(map(_stream_of, events)):
         return events
-    return [event for event in events if event.stream != records]
+    return [event for event in events if event.stream not in hidden]

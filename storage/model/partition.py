@@ -73,6 +73,11 @@ def is_system_stream(stream: str) -> bool:
     return stream in _CONTROL_STREAMS or stream == POLICY_STREAM or stream.startswith((GROUPS, DELETIONS))
 
 
+def is_unlisted(stream: str) -> bool:
+    """Whether listings and partition reads leave this stream out, unless they ask for system streams."""
+    return stream.startswith(DELETIONS) or stream == POLICY_STREAM
+
+
 def may_create_reserved(stream: str, expected: int) -> bool:
     """Whether an append with this expected version could create a reserved stream."""
     return stream[:1] == OWN and is_reserved(stream) and expected in (ANY, NO_STREAM)

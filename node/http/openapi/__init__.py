@@ -2,7 +2,8 @@
 
 * `operation`: the types that describe a route.
 * `parameters`: the parameters that routes share.
-* `operations`, `deletions`, `administration`, `backups`: the table, with one `Operation` per route.
+* `operations`, `deletions`, `retention`,
+  `administration`, `backups`: the table, with one `Operation` per route.
 * `errors`: the error responses.
 * `document`: builds the OpenAPI document for one node's routes and limits.
 * `asyncapi`: the AsyncAPI document for subscriptions.

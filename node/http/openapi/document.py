@@ -23,6 +23,7 @@ from allsource.node.http.openapi.errors import common_error_responses, error_sch
 from allsource.node.http.openapi.operation import Answer, Operation, Parameter
 from allsource.node.http.openapi.operations import NODE, STREAMS
 from allsource.node.http.openapi.parameters import OWN_STREAM
+from allsource.node.http.openapi.retention import RETENTION
 from allsource.node.http.schemas import OWN_NAME, Schema, in_base64
 from allsource.node.http.shapes import Error
 from allsource.storage.model.append import MARKS_MAX
@@ -32,6 +33,7 @@ PATH = "/v1/openapi.json"
 OPERATIONS: Mapping[str, Operation] = {
     **STREAMS,
     **DELETIONS,
+    **RETENTION,
     **MEMBERS,
     **CHECKPOINTS,
     **SCAVENGE,

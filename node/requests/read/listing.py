@@ -15,6 +15,7 @@ from allsource.node.requests.read.runs import Slices
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.deletions import DeletionViews, listed
 from allsource.storage.model.log import StreamHead
+from allsource.storage.model.partition import OWN, POLICY_STREAM
 
 STREAMS_MAX = 500
 """The most streams that one page examines."""
@@ -67,4 +68,6 @@ class Listing:
         found = [info for info in infos if info is not None]
         if (view := self._deletions.at(partition, bound)) is not None:
             found = listed(found, view.state_of, prefix)
+        elif prefix[:1] != OWN:
+            found = [info for info in found if info.stream != POLICY_STREAM]
         return found, next_after

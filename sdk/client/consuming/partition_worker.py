@@ -42,7 +42,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.notices import Notice
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.snapshots import is_scoped_snapshot
 from allsource.storage.model.subscriptions import Span, Track, write_cursor
 from allsource.storage.subscriptions.subscription import Subscription, first_of
@@ -199,7 +199,10 @@ class PartitionWorker:
 
         try:
             claimed = await persist(
-                lambda: claim(self._store, options.group, partition, table, begin), self._given_up
+                lambda: claim(
+                    self._store, options.group, partition, table, begin, options.selection.prefix
+                ),
+                self._given_up,
             )
         except MarkRefused as refused:
             raise PartitionLost(f"another member claimed partition {partition} first") from refused
@@ -405,7 +408,8 @@ class PartitionWorker:
 
 def _is_bookkeeping(event: Event) -> bool:
     """Whether the library wrote this event for itself, so that no handler expects it."""
-    return is_group_event(event.stream, event.type) or is_scoped_snapshot(event.stream, event.type)
+    stream, kind = event.stream, event.type
+    return is_group_event(stream, kind) or is_scoped_snapshot(stream, kind) or stream == POLICY_STREAM
 
 
 def _subject_of(event: Event) -> str:

@@ -126,6 +126,7 @@ REQUESTS = [
     Row(ReadStream("$group/other"), CONSUME_ALL | OPS),
     Row(ReadStream("$cluster"), OPS),
     Row(ReadStream("$audit"), OPS),
+    Row(ReadStream("$retention"), DELETE_ORDERS | OPS),
     Row(ReadPartition(1), READ_ALL),
     Row(ReadPartition(1, local=True, waits=True), READ_ALL),
     Row(ReadPartition(1, types=("T",)), READ_ALL),
@@ -178,6 +179,10 @@ def _several(*streams: str, marks: str = "") -> dict[str, Any]:
         "streams": [{"stream": stream, **_EVENTS} for stream in streams],
         "marks": [{"name": one, "position": 1} for one in marks.split()],
     }
+
+
+def _policy(prefix: str) -> dict[str, Any]:
+    return {"policies": [{"prefix": prefix, "max_age": "30d"}]}
 
 
 ROUTES = [
@@ -236,6 +241,9 @@ ROUTES = [
     Route("POST /v1/checkpoints", "/v1/checkpoints", OPS, {"name": "monday"}),
     Route("GET /v1/checkpoints", "/v1/checkpoints", OPS),
     Route("DELETE /v1/checkpoints/{name}", "/v1/checkpoints/monday", OPS),
+    Route("GET /v1/retention", "/v1/retention", DELETE_ORDERS | OPS),
+    Route("PUT /v1/retention", "/v1/retention?dry_run=true", DELETE_ORDERS, _policy("order-")),
+    Route("PUT /v1/retention", "/v1/retention?dry_run=true", DELETE_ALL, _policy("order")),
     Route("POST /v1/scavenge", "/v1/scavenge", ADMIN, {}),
     Route("GET /v1/scavenge", "/v1/scavenge", ADMIN),
     Route("GET /v1", "/v1", EVERYBODY),
@@ -291,6 +299,10 @@ COMMANDS = [
     Command("groups delete billing --yes", CONSUME_BILLING),
     Command("backup DEST", ADMIN),
     Command("backup create DEST --full", ADMIN),
+    Command("retention list", DELETE_ORDERS | OPS),
+    Command("retention set order- --max-age 1d --dry-run", DELETE_ORDERS),
+    Command("retention set order --max-age 1d --dry-run", DELETE_ALL),
+    Command("retention remove invoice- --dry-run", DELETE_ALL),
     Command("scavenge --wait", ADMIN),
     Command("checkpoint", OPS),
     Command("checkpoint monday", OPS),

@@ -61,6 +61,7 @@ class Shop:
             for stream in ("order-1", "invoice-1", "order-{order-7}"):
                 client.append(stream, NewEvent.json("T", 1))
             client.group("billing").pause()
+            client.set_retention([{"prefix": "invoice-", "max_age": "30d"}])
             cluster_id = client.cluster()["cluster_id"]
         self._files = {word: folder / word for word in ("FILE", "ORDERS", "LINES", "NEW", "DEST", "token")}
         port, http_port = (int(one.rpartition(":")[2]) for one in (node.address, node.http))

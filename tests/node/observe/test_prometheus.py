@@ -20,6 +20,7 @@ from allsource.node.observe.prometheus import (
     MembershipMetrics,
     NodeView,
     PartitionMetrics,
+    RetentionMetrics,
     render,
 )
 from allsource.storage.open import open_storage
@@ -63,6 +64,9 @@ class View:
 
     def membership_figures(self) -> MembershipMetrics:
         return MembershipMetrics(7, {"joining": 1, "member": 3, "leaving": 0}, 12, 3456)
+
+    def retention_figures(self) -> RetentionMetrics:
+        return RetentionMetrics(3, {"billing": 2})
 
     def group_figures(self) -> Mapping[str, GroupMetrics]:
         return {"billing": GroupMetrics(3, 1200)}

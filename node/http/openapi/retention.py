@@ -1,0 +1,50 @@
+"""The operations for retention policies."""
+
+from __future__ import annotations
+
+from allsource.node.http.errors import PreconditionFailed
+from allsource.node.http.openapi.operation import (
+    APPENDS,
+    NEEDS_LEADER,
+    WITH_BODY,
+    Answer,
+    Operation,
+    Parameter,
+)
+from allsource.node.http.openapi.parameters import TIMEOUTS
+from allsource.node.http.retention import PoliciesSet, PolicyList
+from allsource.storage.model.errors import OutcomeUnknown, UpgradeRequired
+
+_POLICIES = {"policies": [{"prefix": "metrics-", "max_age": "30d"}]}
+_DRY_RUN = Parameter(
+    "dry_run",
+    "query",
+    "Change nothing, and report what the change would delete now.",
+    {"type": "boolean", "default": False},
+)
+_IF_MATCH = Parameter(
+    "If-Match",
+    "header",
+    "The `ETag` of the policies that the request replaces.",
+    {"type": "string", "pattern": r'^(\*|(W/)?"[0-9]{1,19}")$'},
+)
+
+RETENTION = {
+    "PUT /v1/retention": Operation(
+        "setRetention",
+        "Replace all retention policies",
+        {200: Answer("The policies. `ETag` has their version.", PoliciesSet, _POLICIES)},
+        (*APPENDS, *WITH_BODY, PreconditionFailed, UpgradeRequired, OutcomeUnknown),
+        (_DRY_RUN, _IF_MATCH, *TIMEOUTS),
+        PolicyList,
+        _POLICIES,
+        about="It needs the role `delete` under each prefix whose policy is added, changed or removed.",
+    ),
+    "GET /v1/retention": Operation(
+        "getRetention",
+        "Read the retention policies",
+        {200: Answer("The policies. `ETag` has their version.", PolicyList, _POLICIES)},
+        NEEDS_LEADER,
+        TIMEOUTS,
+    ),
+}

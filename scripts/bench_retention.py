@@ -1,0 +1,196 @@
+#!/usr/bin/env python3
+"""Measures a temporary RocksDB cluster under retention, in about three minutes.
+
+    scripts/bench_retention.py [--only level|cost] [--nodes N] [--age S] [--turnovers N] [--rate N] ...
+
+level  Appends incompressible events at a steady rate under `max_age`. After each turnover, it prints the
+       live data, and the disk use and memory of the largest node. After the second and the last turnover,
+       it kills that node and measures its restart. The deduplication window is a quarter of `max_age`.
+cost   Writers append as fast as they can, in alternating rounds: without a policy, and while retention
+       deletes and scavenging removes what they have written. It prints their rates.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from statistics import median
+
+from allsource.cli.control.cluster import ClusterProcess, write_config
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo_table, note, say
+from allsource.client import Client, NewEvent, RetentionPolicy
+from allsource.storage.model.events import BINARY
+
+PREFIX = "metrics-"
+STREAMS = 128
+WRITERS = 64
+BATCH = 10
+"""Events in each of the steady appends."""
+MIB = 1 << 20
+
+
+@asynccontextmanager
+async def running(options: argparse.Namespace) -> AsyncIterator[tuple[ClusterProcess, Client]]:
+    """A new cluster, and a client of it."""
+    with tempfile.TemporaryDirectory(prefix="allsource-retention-") as directory:
+        config = write_config(
+            Path(directory),
+            [f"n{number + 1}" for number in range(options.nodes)],
+            cluster_name="retention",
+            secret=secrets.token_hex(16),
+            client_secret=secrets.token_hex(16),
+            replication_factor=min(3, options.nodes),
+            storage={"backend": "rocksdb"},
+            scavenge={"deduplication_window": f"{options.age * 250}ms"},
+        )
+        async with ClusterProcess(config) as cluster:
+            await cluster.start_all()
+            secret = cluster.settings.client_secret
+            async with Client(cluster.addresses, secret=secret, timeout_s=60) as client:
+                yield cluster, client
+
+
+def events(count: int, size: int) -> list[NewEvent]:
+    return [NewEvent("Measured", os.urandom(size), encoding=BINARY) for _ in range(count)]
+
+
+def disk_bytes(directory: Path, pattern: str = "*") -> int:
+    size = 0
+    for path in directory.rglob(pattern):
+        with suppress(FileNotFoundError):
+            size += path.stat().st_blocks * 512
+    return size
+
+
+def memory_bytes(pid: int) -> int:
+    """Resident memory (Linux)."""
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+async def write_steadily(client: Client, options: argparse.Namespace, writer: int) -> None:
+    interval_s = BATCH * STREAMS / options.rate
+    due = time.monotonic() + interval_s * writer / STREAMS
+    while True:
+        await asyncio.sleep(due - time.monotonic())
+        await client.append(f"{PREFIX}{writer}", events(BATCH, options.size))
+        due = max(due + interval_s, time.monotonic() - 1)
+
+
+async def restart_s(cluster: ClusterProcess, node: str) -> float:
+    cluster.kill(node)
+    cluster.start(node)
+    return await cluster.until(lambda: cluster.is_ready(node), f"{node} to be ready")
+
+
+async def level(options: argparse.Namespace) -> None:
+    """Disk use, memory and restart time over the turnovers."""
+    rows, ratios = [], []
+    async with running(options) as (cluster, client), asyncio.TaskGroup() as group:
+        await client.set_retention([RetentionPolicy(PREFIX, max_age=f"{options.age}s")])
+        writers = [group.create_task(write_steadily(client, options, one)) for one in range(STREAMS)]
+        for turnover in range(1, options.turnovers + 1):
+            disks = []
+            for _ in range(options.age):
+                await asyncio.sleep(1)
+                disks.append(max((disk_bytes(one.data_dir), one.id) for one in cluster.settings.nodes))
+            (peak, _), (disk, node) = max(disks), disks[-1]
+            streams = await client.list_streams(prefix=PREFIX, limit=None)
+            live = options.size * sum(one.current_version - one.first_version + 1 for one in streams)
+            written = options.size * sum(one.current_version for one in streams)
+            log = disk_bytes(cluster.settings.node(node).data_dir, "*.log")
+            memory = max(memory_bytes(one.pid) for one in cluster.nodes.values())
+            restarts = turnover in (2, options.turnovers)
+            restart = f"{await restart_s(cluster, node):.2f}" if restarts else "-"
+            ratios.append(peak / max(1, live))
+            sizes = [f"{size / MIB:.0f}" for size in (written, live, disk, log, peak)]
+            rows.append([str(turnover), *sizes, f"{ratios[-1]:.2f}", f"{memory / MIB:.0f}", restart])
+            note(f"turnover {turnover}: {disk / MIB:.0f} MiB on disk, {live / MIB:.0f} MiB live")
+        for writer in writers:
+            writer.cancel()
+    sizes = [f"{name} MiB" for name in ("written", "live", "disk", "of which WAL", "peak")]
+    echo_table("", ("turnover", *sizes, "peak / live", "memory MiB", "restart s"), rows)
+    say(f"highest disk use in the second half: {max(ratios[len(ratios) // 2 :]):.2f} times the live data")
+
+
+async def append_rate(client: Client, options: argparse.Namespace) -> float:
+    """Appends per second of writers that never pause."""
+    began = time.monotonic()
+
+    async def write(writer: int) -> int:
+        count = 0
+        while time.monotonic() < began + options.seconds:
+            await client.append(f"{PREFIX}{writer}", events(1, options.size))
+            count += 1
+        return count
+
+    return sum(await asyncio.gather(*map(write, range(WRITERS)))) / (time.monotonic() - began)
+
+
+async def cost(options: argparse.Namespace) -> None:
+    """The writers' rate with and without scavenging."""
+    rows, shares = [], []
+    async with running(options) as (cluster, client):
+
+        async def reports() -> list[dict[str, int | str]]:
+            return [found[1] for node in cluster.ids if (found := await cluster.get(node, "/v1/scavenge"))]
+
+        async def removed() -> int:
+            return max(int(report["removed_bytes"]) for report in await reports())
+
+        async def drain() -> None:
+            """Wait until scavenging has nothing left, including the ids inside the window."""
+            await asyncio.sleep(options.age / 4)
+            seen = None
+            while (now := await reports()) != seen or any(one["state"] != "idle" for one in now):
+                seen = now
+                await asyncio.sleep(2.5)
+
+        for number in range(1, options.rounds + 1):
+            if number > 1:
+                await drain()
+            without, before = await append_rate(client, options), await removed()
+            await client.set_retention([RetentionPolicy(PREFIX, max_age="1s")])
+            while await removed() == before:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            before = await removed()
+            during, size = await append_rate(client, options), await removed() - before
+            await client.set_retention([])
+            shares.append(1 - during / without)
+            rates = [f"{rate:,.0f}" for rate in (without, during)]
+            rows.append([str(number), *rates, f"{shares[-1]:.1%}", f"{size / MIB:.1f}"])
+            note(f"round {number}: {' and '.join(rates)} appends/s")
+    echo_table("", ("round", "appends/s", "while scavenging", "cost", "scavenged MiB"), rows)
+    say(f"median cost: {median(shares):.1%} of the writers' rate")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--only", choices=("level", "cost"))
+    for name, default, about in (
+        ("nodes", 1, "nodes in the cluster"),
+        ("size", 1024, "bytes in an event"),
+        ("age", 10, "level: max_age in seconds"),
+        ("turnovers", 10, "level: how many times the data is replaced"),
+        ("rate", 8000, "level: events per second"),
+        ("rounds", 3, "cost: pairs of rounds"),
+        ("seconds", 5, "cost: the length of a round"),
+    ):
+        parser.add_argument(f"--{name}", type=int, default=default, help=f"{about} (default {default})")
+    options = parser.parse_args()
+    if any(isinstance(value, int) and value < 1 for value in vars(options).values()):
+        parser.error("all numbers must be positive")
+    for measure in (level, cost):
+        if options.only in (None, measure.__name__):
+            run_loop(measure(options))
+
+
+if __name__ == "__main__":
+    main()

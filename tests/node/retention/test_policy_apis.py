@@ -1,0 +1,188 @@
+"""Reading and changing the policies of a real node: in Python, over HTTP and with the command."""
+
+import asyncio
+import json
+
+import aiohttp
+import pytest
+
+from allsource import AccessDenied, Client, InvalidRequest, NewEvent, RetentionPolicy, WrongExpectedVersion
+from allsource.cli.app import run
+from allsource.cli.targets import SECRET_VARIABLE
+from allsource.testing.node import MemoryNode
+from tests.node.members import DEADLINE_S
+from tests.node.users import grant, listed, token_of, write_users
+
+METRICS = RetentionPolicy("metrics-", max_count=2)
+ORDERS = RetentionPolicy("order-", max_age="30d")
+
+
+@pytest.fixture
+def node(tmp_path):
+    users = write_users(
+        tmp_path / "users.yaml",
+        listed("metrics", [grant("delete", streams="metrics-*")]),
+        listed("writer", [grant("read", "append")]),
+        listed("operator", [grant("ops")]),
+    )
+    with MemoryNode(users_file=users, partitions=4) as node:
+        with node.blocking_client() as client:
+            client.append("metrics-1", [NewEvent.json("T", n) for n in range(5)])
+        yield node
+
+
+def client_of(node, user):
+    return Client(node.address, secret=token_of(user).text)
+
+
+async def eventually(condition):
+    async with asyncio.timeout(DEADLINE_S):
+        while not await condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+async def call(node, method, query="", body=None, user="metrics", **headers):
+    headers = {name.replace("_", "-"): value for name, value in headers.items()}
+    async with (
+        aiohttp.ClientSession(headers={"Authorization": f"Bearer {token_of(user).text}"}) as http,
+        http.request(method, f"{node.http}/v1/retention{query}", json=body, headers=headers) as response,
+    ):
+        return response.status, await response.json(), response.headers.get("ETag")
+
+
+async def test_a_user_changes_only_the_policies_under_its_grant_and_is_audited(node):
+    async with node.client() as root, client_of(node, "metrics") as client:
+        await root.set_retention([ORDERS])
+        for policies in ([METRICS], [ORDERS, RetentionPolicy("metrics", max_count=1)]):
+            with pytest.raises(AccessDenied):
+                await client.set_retention(policies)
+        assert await client.retention() == [ORDERS]
+        await client.set_retention([ORDERS, METRICS.as_json()])
+        assert await root.retention() == [ORDERS, METRICS]
+
+        async def is_audited():
+            records = [event.json() async for event in root.stream("$audit")]
+            return any(
+                one.get("who") == "metrics" and "metrics-" in str(one.get("prefixes")) for one in records
+            )
+
+        async def is_truncated():
+            return (await root.stream_info("metrics-1")).first_version == 4
+
+        await eventually(is_truncated)
+        await eventually(is_audited)
+
+
+async def test_other_users_cannot_write_the_stream_of_policies(node):
+    async with node.client() as root, client_of(node, "writer") as writer:
+        await root.set_retention([ORDERS])
+        for attempt in (writer.retention(), writer.append("$retention", NewEvent.json("T", 1), 1)):
+            with pytest.raises(AccessDenied):
+                await attempt
+        with pytest.raises(InvalidRequest):
+            await root.append("$retention", NewEvent.json("T", 1), 1)
+        with pytest.raises(InvalidRequest):
+            await root.delete("$retention")
+        assert await root.retention() == [ORDERS]
+
+
+async def test_subscribers_and_listings_do_not_show_the_policies(node):
+    async with node.client() as client:
+        await client.set_retention([ORDERS])
+        assert [one.stream for one in await client.list_streams()] == ["metrics-1"]
+        pages = [await client.read_partition(partition) for partition in range(4)]
+        assert {event.stream for page in pages for event in page.events} == {"metrics-1"}
+
+
+def test_replacing_guards_against_a_lost_update(node):
+    with node.blocking_client() as client:
+        client.set_retention([ORDERS], replacing=[])
+        with pytest.raises(WrongExpectedVersion):
+            client.set_retention([METRICS], replacing=[])
+        assert client.retention() == [ORDERS]
+
+
+async def test_concurrent_changes_without_a_guard_all_succeed(node):
+    async with node.client() as client:
+        every = [[RetentionPolicy("a", max_count=count)] for count in range(1, 6)]
+        await asyncio.gather(*map(client.set_retention, every))
+        assert await client.retention() in every
+
+
+async def test_a_consumer_group_holds_back_only_the_streams_that_it_follows(node):
+    async with node.client() as client:
+
+        @client.consumer("billing", prefix="order-")
+        async def consumer(event): ...
+
+        async def has_claimed():
+            marks = [await client.read_mark(partition, "group/billing") for partition in range(4)]
+            return all(mark.generation > 1 for mark in marks)
+
+        running = asyncio.create_task(consumer.run())
+        await eventually(has_claimed)
+        consumer.stop()
+        await running
+        await client.append("order-1", [NewEvent.json("T", n) for n in range(5)])
+        await client.append("metrics-1", [NewEvent.json("T", n) for n in range(5)])
+        await client.set_retention([RetentionPolicy("", max_count=1)])
+
+        async def is_settled():
+            first = (await client.stream_info("metrics-1")).first_version
+            return first == 10 and (await client.cluster())["retention_holds"]
+
+        await eventually(is_settled)
+        assert (await client.stream_info("order-1")).first_version == 1
+    async with client_of(node, "writer") as writer:
+        assert (await writer.cluster())["retention_holds"] == []
+    token = {"Authorization": f"Bearer {token_of('operator').text}"}
+    async with aiohttp.ClientSession(headers=token) as http, http.get(f"{node.http}/metrics") as response:
+        assert 'allsource_retention_held_events{group="billing"} 4.0' in await response.text()
+
+
+async def test_http_previews_guards_and_replaces(node):
+    body = {"policies": [METRICS.as_json()]}
+    assert await call(node, "GET", user="operator") == (200, {"policies": []}, '"0"')
+    _, preview, _ = await call(node, "PUT", "?dry_run=true", body)
+    assert preview["effects"] == [{"prefix": "metrics-", "streams": 1, "events": 3, "held": 0}]
+    assert await call(node, "PUT", "", body, If_Match='"0"') == (200, body, '"1"')
+    for status, query, sent, headers in (
+        (412, "", {"policies": []}, {"If_Match": '"0"'}),
+        (400, "", {"policies": []}, {"If_Match": "1"}),
+        (400, "", {}, {}),
+        (400, "", {"policies": [{"prefix": "metrics-", "max_age": "30"}]}, {}),
+        (403, "", {"policies": [ORDERS.as_json()]}, {}),
+        (403, "?dry_run=true", {"policies": [ORDERS.as_json()]}, {}),
+        (403, "", {"policies": []}, {"user": "operator"}),
+    ):
+        assert (await call(node, "PUT", query, sent, **headers))[0] == status, sent
+    assert await call(node, "GET") == (200, body, '"1"')
+
+
+def test_the_command_shows_asks_sets_and_removes(node, capsys, monkeypatch):
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+
+    def command(line):
+        status = run(["retention", *line.split(), "--node", node.address])
+        return status, capsys.readouterr().out
+
+    def policies():
+        return json.loads(command("list --json")[1])["policies"]
+
+    status, said = command("set metrics- --max-count 2 --dry-run")
+    assert (status, "3 events of 1 streams" in said) == (0, True)
+    for line in ("set metrics- --max-count 2", "set metrics- --yes", "set metrics- --max-age 30 --yes"):
+        assert command(line)[0] == 2, line
+    assert command("remove metrics-")[0] == 1
+    assert policies() == []
+    assert command("set metrics-1 --max-age 9d --max-bytes 5000 --yes")[0] == 0
+    assert command("set --prefix metrics- --max-count 2 --ignore-groups --yes")[0] == 0
+    assert policies() == [
+        {"prefix": "metrics-1", "max_age": "9d", "max_bytes": 5000},
+        {"prefix": "metrics-", "max_count": 2, "wait_for_groups": False},
+    ]
+    assert "9d" in command("list")[1]
+    status, said = command("remove metrics-1")  # the shorter prefix would take over, so it must ask
+    assert (status, "3 events" in said) == (2, True)
+    assert command("remove metrics-")[0] == command("remove metrics-1")[0] == 0
+    assert policies() == []

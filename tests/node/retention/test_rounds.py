@@ -1,0 +1,177 @@
+"""Retention in a cluster of in-process members."""
+
+import asyncio
+
+import pytest
+
+from allsource.cluster.protocol.requests import ReadStream
+from allsource.node.retention import service
+from allsource.node.retention.service import Hold
+from allsource.storage.model.append import AppendRequest, append_part, policy_request
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import AllsourceError, UpgradeRequired
+from allsource.storage.model.events import NewEvent, new_event_id
+from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, scope_mark, scope_of
+from allsource.storage.model.partition import POLICY_STREAM, deletions_stream, partition_of
+from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.model.retention_plan import policies_at
+from allsource.storage.model.scavenge import Scavenge
+from tests.node.members import DEADLINE_S, Cluster, streams_in, until
+
+PARTITIONS = 8
+STREAMS = [streams_in(partition, 1, prefix="m")[0] for partition in range(PARTITIONS)]
+HOUR_US = 3_600_000_000
+
+
+@pytest.fixture(autouse=True)
+def frequent_rounds(monkeypatch):
+    for name in ("LOOK_US", "PAUSE_US", "IDLE_PAUSE_US"):
+        monkeypatch.setattr(service, name, 20_000)
+
+
+async def ask(cluster, request):
+    answer = await cluster.ask(max(cluster.members), request)
+    assert not isinstance(answer, AllsourceError), answer
+    return answer
+
+
+async def append(cluster, stream, count=1, kind="T"):
+    events = [NewEvent.json(kind, "x" * 100) for _ in range(count)]
+    return await ask(cluster, AppendRequest((append_part(stream, events, "any"),)))
+
+
+async def set_policy(cluster, version=0, **limits):
+    policies = (RetentionPolicy("m", **limits),) if limits else ()
+    await ask(cluster, policy_request(policies, new_event_id(), version))
+
+
+async def first_versions(cluster, streams):
+    return {(await ask(cluster, ReadStream(stream, limit=1))).first_version for stream in streams}
+
+
+async def begin_at(cluster, streams, version):
+    async with asyncio.timeout(DEADLINE_S):
+        while await first_versions(cluster, streams) != {version}:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def apply_now(cluster):
+    for member in cluster.members.values():
+        await member.retention.apply_now()
+
+
+@pytest.mark.parametrize("replication_factor", [1, 3])
+async def test_every_leader_applies_the_policies(replication_factor):
+    async with Cluster(3, replication_factor=replication_factor) as cluster:
+        for stream in [*STREAMS, "other"]:
+            await append(cluster, stream, 10)
+        await set_policy(cluster, max_count=3)
+        await begin_at(cluster, STREAMS, 8)
+        await apply_now(cluster)
+        assert await first_versions(cluster, ["other"]) == {1}
+        for partition in range(PARTITIONS):
+            records = await ask(cluster, ReadStream(deletions_stream(partition, PARTITIONS)))
+            assert records.current_version == 1
+
+
+async def test_new_leaders_continue_and_a_removed_policy_deletes_nothing():
+    async with Cluster(3) as cluster:
+        await set_policy(cluster, max_count=3)
+        cluster.members["n1"].retention.stop()
+        cluster.kill("n1")
+        for stream in STREAMS:
+            await append(cluster, stream, 10)
+        await begin_at(cluster, STREAMS, 8)
+        await set_policy(cluster, version=1)
+        for stream in STREAMS:
+            await append(cluster, stream, 10)
+        await apply_now(cluster)
+        assert await first_versions(cluster, STREAMS) == {8}
+
+
+async def test_one_wrong_clock_deletes_nothing_early():
+    async with Cluster(3) as cluster:
+        for stream in STREAMS:
+            await append(cluster, stream)
+        await set_policy(cluster, max_age="1h")
+        cluster.ahead_us["n1"] = 2 * HOUR_US
+        await until(lambda: cluster.members["n2"].clock_watch.warnings())
+        await apply_now(cluster)
+        assert await first_versions(cluster, STREAMS) == {1}
+        cluster.ahead_us["n2"] = 2 * HOUR_US
+        await begin_at(cluster, STREAMS, 2)
+
+
+async def test_max_bytes_removes_the_oldest_events_of_all_partitions():
+    async with Cluster(3) as cluster:
+        for stream in STREAMS:
+            await append(cluster, stream, 10)
+        (run,) = (await ask(cluster, ReadStream(STREAMS[0]))).runs
+        await set_policy(cluster, max_bytes=3 * run.chunk.raw_size)
+        await begin_at(cluster, STREAMS[:-3], 11)
+        await apply_now(cluster)
+        assert await first_versions(cluster, STREAMS[-3:]) == {1}
+
+
+async def test_a_group_holds_retention_back_and_every_node_names_it():
+    stream = STREAMS[2]
+
+    async def move(position, generation, prefix=None):
+        marks = [Mark(mark_of_group("billing"), position, generation)]
+        marks += [Mark(scope_mark("billing"), scope_of(prefix), generation)] if prefix else []
+        await ask(cluster, AppendRequest((), marks=tuple(marks), partition=2))
+
+    async def settles_at(version):
+        await begin_at(cluster, [stream], version)
+        await apply_now(cluster)
+        assert await first_versions(cluster, [stream]) == {version}
+
+    async with Cluster(3) as cluster:
+        await append(cluster, "$group/billing", kind=CREATED)
+        start = (await append(cluster, stream, 10)).first_position
+        await set_policy(cluster, max_count=1)
+        await settles_at(1)  # the group has not claimed the partition yet
+        await move(start + 3, 1, "m")
+        await settles_at(5)
+        members = cluster.members.values()
+        await until(lambda: all(one.retention.holds == [Hold("billing", "m", 5)] for one in members))
+        assert cluster.views["n1"].describe()["retention_holds"] == [
+            {"group": "billing", "prefix": "m", "events": 5}
+        ]
+        await move(start + 3, 2, "other")
+        await settles_at(10)
+        await move(0, 3)  # a reset, after which the group's streams are unknown
+        await append(cluster, stream, 5)
+        await settles_at(10)
+        await append(cluster, "$group/billing", kind=DELETED)
+        await settles_at(15)
+        await until(lambda: not any(one.retention.holds for one in members))
+
+
+async def test_a_policy_is_refused_until_all_members_support_deletion():
+    async with Cluster(1) as cluster:
+        cluster.members["n1"].service.deletion_refusal = lambda: UpgradeRequired("old", nodes=["n2"])
+        request = policy_request((RetentionPolicy("m", max_count=1),), new_event_id(), 0)
+        assert isinstance(await cluster.ask("n1", request), UpgradeRequired)
+        assert cluster.storages["n1"].head(partition_of(POLICY_STREAM, PARTITIONS), POLICY_STREAM) is None
+
+
+async def test_the_log_stops_growing_under_max_age():
+    async with Cluster(1) as cluster:
+        storage, sizes = cluster.storages["n1"], []
+        await set_policy(cluster, max_age="150m")
+        for hour in range(30):
+            cluster.ahead_us["n1"] = hour * HOUR_US
+            for _ in range(10):
+                await asyncio.gather(*[append(cluster, stream, 3) for stream in STREAMS])
+            await apply_now(cluster)
+            records = []
+            for partition in range(PARTITIONS):
+                bound = cluster.members["n1"].replica.commit_index(partition)
+                list(Scavenge(storage, partition, bound, forget_until_us=2**62).steps())
+                records += storage.records(partition, 1, bound, 1 << 30)
+            sizes.append((len(records), sum(map(len, records))))
+        assert await first_versions(cluster, STREAMS) == {27 * 30 + 1}
+        for series in zip(*sizes, strict=True):  # records, then bytes
+            assert max(series[20:]) <= 1.05 * max(series[5:12]), series
+        assert policies_at(storage)[1] == 1
