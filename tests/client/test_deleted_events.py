@@ -5,11 +5,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from allsource import EventsDeleted, InvalidRequest, NewEvent, Notice, StreamDeleted
+from allsource import Client, EventsDeleted, InvalidRequest, NewEvent, Notice, StreamDeleted
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.subscriptions import Selection, Span, Track
 from allsource.testing.node import MemoryNode
+from tests.node.users import grant, listed, token_of, write_users
 
 SELECTIONS = [{"stream": "a{t}"}, {"tag": "t"}, {"prefix": "a"}, {"partition": 0}, {}, {"types": ["E"]}]
 
@@ -256,3 +257,17 @@ def test_the_blocking_client_takes_the_same_options(node):
             batches = subscription.batches()
             assert next(batches).deleted == subscription.deleted == 1
             assert [event.type for event in next(batches).events] == ["E", "$StreamTruncated"]
+
+
+@pytest.mark.parametrize(("readable", "prefix", "streams"), [("a*", "a", ["a"]), ("*", None, ["a", "b"])])
+async def test_a_user_gets_the_notices_of_the_streams_that_it_may_read(tmp_path, readable, prefix, streams):
+    users = write_users(tmp_path / "users.yaml", listed("reader", [grant("read", streams=readable)]))
+    with MemoryNode(users_file=users, partitions=1) as node:
+        async with node.client() as owner, Client(node.address, secret=token_of("reader").text) as client:
+            for stream in "ab":
+                await fill(owner, stream, 1)
+                await owner.delete(stream)
+            async with client.subscribe(prefix=prefix, notices=True) as subscription:
+                events, _ = await until_caught_up(subscription)
+            assert [Notice.of(event).stream for event in events] == streams
+            assert await followed(client, prefix=prefix) == ([], len(streams))
