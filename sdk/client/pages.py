@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import Event
@@ -16,7 +16,7 @@ class StreamEvents:
     info: StreamInfo
     events: list[Event]
     next_from: int
-    deleted: int = field(default=0, kw_only=True)
+    deleted: int = 0
 
     @property
     def first_version(self) -> int:
@@ -39,7 +39,7 @@ class TagEvents:
     events: list[Event]
     last_number: int
     next_from: int
-    deleted: int = field(default=0, kw_only=True)
+    deleted: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,4 +51,4 @@ class PartitionEvents:
     events: list[Event]
     last_position: int
     next_from: int
-    deleted: int = field(default=0, kw_only=True)
+    deleted: int = 0

@@ -208,12 +208,16 @@ class StreamDeleted(Rejected):
 
     code = "stream_deleted"
 
-    def __init__(self, stream: str) -> None:
-        super().__init__(f"stream {stream!r} was deleted forever; use another name", stream=stream)
+    def __init__(self, stream: str, **details: Any) -> None:
+        super().__init__(
+            f"stream {stream!r} was deleted forever; use another name", stream=stream, **details
+        )
 
     def to_wire(self) -> list[Any]:
-        """Travels as `not_found`: release 103af6a would take an unknown code for a reason to retry."""
-        return [NotFound.code, self.message, {**self.details, _SUBCODE: self.code}]
+        """Travels as `not_found`: release 103af6a would take an unknown code for a reason to retry. Its
+        subscriptions would take `not_found` for an empty stream, so a long poll gets `invalid`."""
+        code = InvalidRequest.code if self.details.get("long_poll") else NotFound.code
+        return [code, self.message, {**self.details, _SUBCODE: self.code}]
 
 
 class EventsDeleted(Rejected):

@@ -27,7 +27,7 @@ def test_tail_says_how_many_events_were_deleted(source):
     assert [json.loads(line)["version"] for line in printed.splitlines()] == [4, 5]
 
 
-@pytest.mark.parametrize("command", ["export"])
+@pytest.mark.parametrize("command", ["export", "tail"])
 def test_an_erased_event_stays_erased_after_an_import(source, cli, tmp_path, command):
     if command == "export":
         assert source("export", tmp_path / "export")[0] == 0

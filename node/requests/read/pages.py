@@ -38,7 +38,7 @@ from allsource.node.requests.read.scans import Scan
 from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.deletions import INTACT, DeletionViews, Records
 from allsource.storage.model.entry import Entry
-from allsource.storage.model.errors import NotFound
+from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import TagHead
 
 Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage
@@ -119,7 +119,9 @@ class Pages:
         if state is INTACT and request.forward and page.matches_all and not page.is_full:
             next_from = self._rereads.forward(page, axis, max(request.from_version, 1), last)
         else:
-            if state.forever or not request.waits:
+            if state.forever and request.waits:
+                raise StreamDeleted(stream, long_poll=True)
+            if not request.waits:
                 state.check_readable(stream, info.current_version)
             if not request.limit and state is not INTACT:
                 removals = Removals.of(state.first_version, state.deleted_at, state.erased)
