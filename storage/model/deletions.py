@@ -23,7 +23,7 @@ from typing import Annotated, Literal, Protocol
 
 import msgspec
 
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.answers import Removals, StreamInfo, with_removals
 from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
 from allsource.storage.model.chunks import PLAIN, ZSTD, Chunk, pack_chunks, unpack_chunk
 from allsource.storage.model.entry import Entry
@@ -96,6 +96,10 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
             raise StreamDeleted(stream)
         if version <= self.deleted_at:
             raise NotFound(f"no stream {stream!r}: it was deleted", stream=stream, deleted_at=version)
+
+    def described(self, info: StreamInfo) -> StreamInfo:
+        """The stream's metadata with its first version and its removals."""
+        return with_removals(info, Removals.of(self.first_version, self.deleted_at, self.erased))
 
     def blanks(self, first: int, last: int) -> bool:
         """Whether any version from `first` to `last` is deleted or erased."""
