@@ -7,7 +7,7 @@ store      `Typed`, which appends and reads values
 snapshots  `Snapshots`, which stores the state that a stream's events fold to
 following  `TypedSubscription`
 bases      one interface to a client and a repository
-errors     `UnreadableEvent`
+errors     `UnreadableEvent` and `ErasedEvent`
 
 This package loads nothing that a client does not: no storage backend, and pydantic only for pydantic
 classes.
@@ -19,7 +19,7 @@ type must be imported by then.
 """
 
 from allsource.typed.codecs import Codec
-from allsource.typed.errors import UnreadableEvent
+from allsource.typed.errors import ErasedEvent, UnreadableEvent
 from allsource.typed.following import TypedBatch, TypedSubscription
 from allsource.typed.registry import EventTypes, Recorded
 from allsource.typed.snapshots import Loaded, Snapshots
@@ -27,6 +27,7 @@ from allsource.typed.store import Typed
 
 __all__ = [
     "Codec",
+    "ErasedEvent",
     "EventTypes",
     "Loaded",
     "Recorded",

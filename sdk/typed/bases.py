@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import is_async, shown
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, overtaken
 from allsource.storage.model.events import Event
 
 if TYPE_CHECKING:  # a program imports only the one that it uses
@@ -41,16 +41,22 @@ async def pages(
     base: Base, stream: str, start: int | None, backward: bool, limit: int | None
 ) -> AsyncGenerator[list[Event], None]:
     """Yield pages with up to `limit` events in total (None: all), from a version on (None: the default
-    start). It stops at the end that the first page reported. Raises `NotFound`."""
+    start). It stops at the end that the first page reported. Raises `NotFound`, and `EventsDeleted` if a
+    truncation overtakes a forward read."""
     left, newest = limit, 0
     while left is None or left > 0:
         size = PAGE if left is None else min(left, PAGE)
         page = await base.read_stream(stream, from_version=start, limit=size, backward=backward)
+        is_continued = newest and not backward
         if isinstance(page, list):
             events, following = page, _next_version(page, backward)
         else:
             events, following = page.events, page.next_from
             newest = newest or page.current_version
+        if is_continued and start and (not events or events[0].version > start):
+            first = events[0].version if events else (await base.stream_info(stream)).first_version
+            if first > start:
+                raise overtaken(stream, start, first)
         if not (newest or backward) and hasattr(base, "get_watermark"):  # a list does not report the end
             newest = await base.get_watermark(stream)
         yield events

@@ -1,4 +1,4 @@
-"""The error of typed reads. `storage.model.errors` has the rest of the hierarchy."""
+"""The errors of typed reads. `storage.model.errors` has the rest of the hierarchy."""
 
 from __future__ import annotations
 
@@ -15,6 +15,15 @@ class UnreadableEvent(Rejected):
     def __init__(self, event: Event | NewEvent, why: str) -> None:
         super().__init__(f"{_name(event)}: {why}", type=event.type)
         self.event = event
+
+
+class ErasedEvent(UnreadableEvent):
+    """The event's data was erased, and no function is registered with `EventTypes.erased`."""
+
+    code = "erased_event"
+
+    def __init__(self, event: Event) -> None:
+        super().__init__(event, "its data was erased; register a value for such events with @types.erased")
 
 
 def _name(event: Event | NewEvent) -> str:

@@ -22,6 +22,18 @@ class TypedBatch(NamedTuple, Generic[V]):
     """Pass it as `after` to resume after these events."""
     caught_up: bool
 
+    @property
+    def deleted(self) -> int:
+        """See `Batch.deleted`."""
+        found: int = getattr(self, "_deleted", 0)
+        return found
+
+
+class _BatchWithDeleted(TypedBatch[V]):
+    """Holds the count outside the tuple, which programs unpack into three names."""
+
+    _deleted: int
+
 
 class TypedSubscription(Generic[V]):
     """The result of `Typed.subscribe`. It is used like `base`, the underlying `Subscription`.
@@ -33,6 +45,8 @@ class TypedSubscription(Generic[V]):
     def __init__(self, base: Subscription, types: EventTypes[V]) -> None:
         self.base = base
         self._types = types
+        self._unreported = 0
+        """The deleted events that no batch has counted yet."""
 
     async def __aenter__(self) -> Self:
         await self.base.__aenter__()
@@ -52,6 +66,11 @@ class TypedSubscription(Generic[V]):
         """The resume point after the last event or batch that was yielded."""
         return self.base.cursor
 
+    @property
+    def deleted(self) -> int:
+        """How many deleted events the subscription has passed over."""
+        return self.base.deleted
+
     async def __aiter__(self) -> AsyncGenerator[Recorded[V], None]:
         async with aclosing(aiter(self.base)) as events:
             async for event in events:
@@ -62,6 +81,7 @@ class TypedSubscription(Generic[V]):
         base = self.base
         while found := await base.next_unless_closed():
             track, span = found
+            self._unreported += span.deleted
             values: list[Recorded[V]] = []
             following = span.next
             for event in span.events:
@@ -74,4 +94,8 @@ class TypedSubscription(Generic[V]):
                         raise
                     break  # yield the events before it first
             base.passed(track, following)
-            yield TypedBatch(values, base.cursor, following == span.next and base.is_caught_up)
+            batch = TypedBatch(values, base.cursor, following == span.next and base.is_caught_up)
+            if self._unreported:
+                batch = counted = _BatchWithDeleted(*batch)
+                counted._deleted, self._unreported = self._unreported, 0
+            yield batch

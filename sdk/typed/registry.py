@@ -21,7 +21,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON, Event, NewEvent, check_event_type
 from allsource.storage.model.json_text import json_of
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
-from allsource.typed.errors import UnreadableEvent
+from allsource.typed.errors import ErasedEvent, UnreadableEvent
 from allsource.typed.upcasting import Schema, Step, UpcastChain, Upcaster, plan
 
 SCHEMA_VERSION = "schema_version"
@@ -83,6 +83,7 @@ class EventTypes(Generic[V]):
         self._steps: dict[Schema, Step] = {}
         self._upcast_chains: dict[Schema, UpcastChain] = {}
         self._codecs: dict[str, Codec[Any]] = {}
+        self._erased: Callable[[Event], V] | None = None
         self._closed = False
 
     # -- building it
@@ -134,6 +135,18 @@ class EventTypes(Generic[V]):
 
         return registered
 
+    def erased(self, replace: Callable[[Event], V]) -> Callable[[Event], V]:
+        """A decorator that registers the function whose result is the value of an erased event.
+
+        The function receives the event, which still has its stream, type and version. Without one, decoding
+        an erased event raises `ErasedEvent`.
+        """
+        self._check_open()
+        if self._erased is not None:
+            raise InvalidRequest("a function for erased events is registered already")
+        self._erased = replace
+        return replace
+
     def close(self) -> None:
         """Check that the registrations are consistent, and accept no more. Raises `InvalidRequest`."""
         if self._closed:
@@ -183,6 +196,10 @@ class EventTypes(Generic[V]):
     def to_value(self, event: Event | NewEvent) -> V:
         """Decode an event, upcasting it to the current version. Raises `UnreadableEvent`."""
         self.close()
+        if not event.data and isinstance(event, Event) and event.erased:
+            if self._erased is None:
+                raise ErasedEvent(event)
+            return self._erased(event)
         schema = Schema(event.type, schema_version(event))
         known = self._registered.get(event.type)
         if known is not None and known.schema == schema:

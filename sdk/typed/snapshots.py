@@ -6,25 +6,32 @@ optimization. It is ignored if it cannot be read, or if its last event is not in
 restore. Each schema version has its own stream, so an old and a new program do not keep replacing each
 other's snapshots. If the user's grants do not cover that stream, one with a scoped name is used
 (`model.snapshots`).
+
+A snapshot also records what had been removed from its stream. It is ignored once more is removed, because
+its state may hold that data.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
 from typing import Any, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
 
-from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
+    EventsDeleted,
     InvalidRequest,
     NotFound,
+    StreamDeleted,
     WrongExpectedVersion,
+    overtaken,
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
@@ -32,12 +39,17 @@ from allsource.storage.model.json_text import json_of
 from allsource.storage.model.partition import EntityId
 from allsource.storage.model.snapshots import SNAPSHOT as SNAPSHOT
 from allsource.storage.model.snapshots import scoped_snapshot_stream, snapshot_stream
+from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
 from allsource.typed.bases import append, pages
 from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
 from allsource.typed.store import Typed
 
 V = TypeVar("V")
 S = TypeVar("S")
+
+_INTACT = Removals()
+_TRIES = 3
+"""How often a load starts before it reports that deletions keep overtaking it."""
 
 
 class Loaded(NamedTuple, Generic[S]):
@@ -47,13 +59,15 @@ class Loaded(NamedTuple, Generic[S]):
     version: int
 
 
-class _SnapshotMetadata(msgspec.Struct):
+class _SnapshotMetadata(msgspec.Struct, omit_defaults=True):
     """The metadata of a snapshot."""
 
     version: int
     """The stream's version."""
     event_id: str
     """The id of the event with that version."""
+    removals: Removals = _INTACT
+    """What had been removed from the stream before the events were read."""
 
 
 class _Found(NamedTuple):
@@ -65,6 +79,7 @@ class _Found(NamedTuple):
     number: Expectation
     """The version of the snapshot stream, which the next snapshot must expect; "any" if it could not be
     read."""
+    removals: Removals = _INTACT
 
 
 class _Current(NamedTuple, Generic[S]):
@@ -97,12 +112,16 @@ class Snapshots(Generic[S, V]):
         schema_version: int = 1,
         every: int = 100,
         codec: Codec[S] | None = None,
+        on_deleted: OnDeleted = "raise",
     ) -> None:
         """`evolve` returns the state after one more event. Use one `evolve` for each class, because two
         would share their snapshots. `initial` creates the empty state; the default is the class itself.
         Raise `schema_version` when the class or `evolve` changes its meaning, so that older snapshots are
         ignored. `every`: take a snapshot when this many events follow the newest one; 0 leaves it to
-        `take`. `codec`: as for an event class."""
+        `take`. `codec`: as for an event class. With `on_deleted="skip"`, the state of a truncated stream
+        is the fold of its remaining events."""
+        check_on_deleted(on_deleted)
+        self._folds_truncated = on_deleted == "skip"
         self._events = events
         self._name = f"{state.__module__}.{state.__qualname__}"  # another module may have its own `Order`
         if parameters := get_args(state):  # ... and `Cart[int]` is not `Cart[str]`
@@ -117,16 +136,17 @@ class Snapshots(Generic[S, V]):
 
     async def load(self, stream: str) -> Loaded[S]:
         """Return the current state: the newest snapshot with the later events applied. A stream that does
-        not exist has the initial state, at version 0.
+        not exist, or is deleted, has the initial state at version 0.
 
         A snapshot that is due is taken before this returns. A failure to read or store one is only logged.
-        Raises `UnreadableEvent`, and the errors of reading the stream.
+        Raises `UnreadableEvent`, `EventsDeleted` for a truncated stream, and the errors of reading it.
         """
         now = await self._current(stream)
-        is_due = 0 < self._every <= now.loaded.version - now.found.version
+        start = max(now.found.version, now.found.removals.first_version - 1)
+        is_due = 0 < self._every <= now.loaded.version - start
         if now.last is not None and is_due and now.found.number != "any":
             try:
-                await self._save(stream, now.loaded, now.last, now.found.number)
+                await self._save(stream, now.loaded, now.last, now.found.number, now.found.removals)
             except WrongExpectedVersion:
                 pass  # another writer has just taken one
             except AllsourceError as error:
@@ -140,25 +160,92 @@ class Snapshots(Generic[S, V]):
         if now.last is None:
             raise NotFound(f"there is no stream {stream!r} to take a snapshot of", stream=stream)
         if now.loaded.version > now.found.version:
-            await self._save(stream, now.loaded, now.last, now.found.number)
+            await self._save(stream, now.loaded, now.last, now.found.number, now.found.removals)
         return now.loaded
+
+    # -- removing
+
+    async def delete(
+        self, stream: str, *, forever: bool = False, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """Delete the stream, and then its snapshots (`discard`). If it fails in between, call it again."""
+        base = self._events.base
+        return await self._remove(
+            stream, base.delete(stream, forever=forever, expected_version=expected_version)
+        )
+
+    async def erase(
+        self, stream: str, versions: Iterable[int] | None = None, *, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """Erase these events of the stream, or all, and then delete its snapshots (`discard`)."""
+        base = self._events.base
+        return await self._remove(stream, base.erase(stream, versions, expected_version=expected_version))
+
+    async def _remove(self, stream: str, removal: Awaitable[AppendResult]) -> AppendResult:
+        result = await removal
+        await self.discard(stream)
+        return result
+
+    async def discard(self, stream: str) -> None:
+        """Delete the stream's snapshots of this class, in this and all earlier schema versions.
+
+        It skips those that the user may not read. Raises `AccessDenied` for one that it may only read.
+        """
+        base = self._events.base
+        for version in range(1, self._schema_version + 1):
+            for naming in (snapshot_stream, scoped_snapshot_stream):
+                name = naming(f"{self._name}.{version}", str(EntityId(stream)))
+                try:
+                    await base.stream_info(name)
+                except (NotFound, StreamDeleted, AccessDenied):
+                    continue
+                await base.delete(name)
 
     # -- within
 
     async def _current(self, stream: str) -> _Current[S]:
-        found = await self._newest(stream)
-        loaded, last = await self._replay(stream, found)
-        if last is None and found.version:  # the snapshot's last event is not in the stream
-            found = self._beginning(found.number)
-            loaded, last = await self._replay(stream, found)
-        return _Current(loaded, last, found)
+        tries = 1
+        while True:
+            (removals, version), found = await asyncio.gather(self._extent(stream), self._newest(stream))
+            if removals.is_truncated and not self._folds_truncated:
+                raise EventsDeleted(
+                    f"stream {stream!r} is truncated before version {removals.first_version}, so its state"
+                    ' cannot be rebuilt; pass on_deleted="skip" to Snapshots to fold the remaining events',
+                    stream=stream,
+                    count=removals.first_version - 1,
+                )
+            if found.removals != removals or version < removals.first_version:
+                found = self._beginning(found.number, removals)
+            if version < removals.first_version:
+                return _Current(Loaded(found.state, version), None, found)
+            try:
+                loaded, last = await self._replay(stream, found, version)
+                if last is None:  # the snapshot's last event is not in the stream
+                    found = self._beginning(found.number, removals)
+                    loaded, last = await self._replay(stream, found, version)
+            except (EventsDeleted, NotFound):
+                if tries == _TRIES:
+                    raise
+                tries += 1
+            else:
+                return _Current(loaded, last, found)
 
-    def _beginning(self, number: Expectation) -> _Found:
-        return _Found(self._initial(), 0, "", number)
+    async def _extent(self, stream: str) -> tuple[Removals, int]:
+        """What was removed from the stream, and its version; 0 if it does not exist."""
+        with suppress(NotFound):
+            info = await self._events.base.stream_info(stream)
+            return removals_of(info), info.current_version
+        return _INTACT, 0
+
+    def _beginning(self, number: Expectation, removals: Removals = _INTACT) -> _Found:
+        return _Found(self._initial(), 0, "", number, removals)
 
     async def _newest(self, stream: str) -> _Found:
         try:
             event = await self._read_newest(stream)
+            if event is None:  # a retention policy has deleted them all
+                info = await self._events.base.stream_info(self.stream_of(stream))
+                return self._beginning(info.current_version)
         except NotFound:
             return self._beginning(0)
         except AllsourceError as error:  # if the stream is unreadable too, its read raises
@@ -166,15 +253,17 @@ class Snapshots(Generic[S, V]):
             return self._beginning("any")
         try:
             of = _decode(event.metadata)
-            return _Found(self._codec.decode(event.data), of.version, of.event_id, event.version)
+            return _Found(
+                self._codec.decode(event.data), of.version, of.event_id, event.version, of.removals
+            )
         except Exception as error:  # the class's own validation may raise anything
             _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
         return self._beginning(event.version)
 
-    async def _read_newest(self, stream: str) -> Event:
-        async def read(name: str) -> Event:
+    async def _read_newest(self, stream: str) -> Event | None:
+        async def read(name: str) -> Event | None:
             async with aclosing(pages(self._events.base, name, None, True, 1)) as found:
-                return (await anext(found))[0]
+                return next(iter(await anext(found)), None)
 
         is_scoped = self._is_scoped
         try:
@@ -188,27 +277,27 @@ class Snapshots(Generic[S, V]):
             self._is_scoped = not is_scoped
             return event
 
-    async def _replay(self, stream: str, found: _Found) -> tuple[Loaded[S], Event | None]:
-        """The state after all events, and the last event. That is None if there are no events, or if the
-        first one is not the snapshot's last event."""
+    async def _replay(self, stream: str, found: _Found, version: int) -> tuple[Loaded[S], Event | None]:
+        """The state after all events, and the last event. That is None if the first one is not the
+        snapshot's last event. Raises `EventsDeleted` if events up to `version` have gone meanwhile."""
         state, last = found.state, None
-        try:
-            async with aclosing(
-                pages(self._events.base, stream, found.version or None, False, None)
-            ) as read:
-                async for page in read:
-                    for event in page:
-                        if event.version > found.version:
-                            state = self._evolve(state, self._events.types.to_value(event))
-                        elif event.uuid.hex != found.event_id:
-                            return Loaded(state, 0), None
-                        last = event
-        except NotFound:
-            pass
+        start = found.version or found.removals.first_version
+        async with aclosing(pages(self._events.base, stream, start, False, None)) as read:
+            async for page in read:
+                if last is None and start <= version and (not page or page[0].version > start):
+                    raise overtaken(stream, start, page[0].version if page else version + 1)
+                for event in page:
+                    if event.version > found.version:
+                        state = self._evolve(state, self._events.types.to_value(event))
+                    elif event.uuid.hex != found.event_id:
+                        return Loaded(state, 0), None
+                    last = event
         return Loaded(state, last.version if last is not None else 0), last
 
-    async def _save(self, stream: str, loaded: Loaded[S], last: Event, number: Expectation) -> None:
-        of = _SnapshotMetadata(loaded.version, last.uuid.hex)
+    async def _save(
+        self, stream: str, loaded: Loaded[S], last: Event, number: Expectation, removals: Removals = _INTACT
+    ) -> None:
+        of = _SnapshotMetadata(loaded.version, last.uuid.hex, removals)
         data = encoded(self._codec, loaded.state)
         if not is_same(
             self._codec, loaded.state, data

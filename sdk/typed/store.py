@@ -12,7 +12,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import Expectation
-from allsource.storage.subscriptions.subscription import Start
+from allsource.storage.subscriptions.subscription import OnDeleted, Start
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.following import TypedSubscription
 from allsource.typed.registry import EventTypes, Recorded
@@ -141,6 +141,7 @@ class Typed(Generic[V]):
         prefix: str | None = None,
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
     ) -> TypedSubscription[C]: ...
 
     @overload
@@ -153,6 +154,7 @@ class Typed(Generic[V]):
         prefix: str | None = None,
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
     ) -> TypedSubscription[V]: ...
 
     def subscribe(
@@ -164,6 +166,7 @@ class Typed(Generic[V]):
         prefix: str | None = None,
         after: str = "",
         start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
     ) -> TypedSubscription[Any]:
         """Subscribe to the events of these classes (by default all registered ones). The other arguments
         are as in the store's `subscribe`."""
@@ -175,5 +178,6 @@ class Typed(Generic[V]):
             types=self.types.event_types(*classes),
             after=after,
             start=start,
+            on_deleted=on_deleted,
         )
         return TypedSubscription(base, self.types)
