@@ -10,6 +10,7 @@ recorders     the library's four recorders; async_recorders has them for asyncio
 subscription  subscriptions to an application's sequence
 context       the recorders' operations, which run in the repository's event loop
 sequences     maps a context's events to streams, versions and tag numbers
+removed       reports deleted and erased events to the readers of a sequence
 mapping       converts between the library's stored events and ours
 retrying      retries appends whose outcome is unknown
 errors        translates our errors to the library's

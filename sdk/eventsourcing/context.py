@@ -13,15 +13,21 @@ from eventsourcing.persistence import Notification, StoredEvent, Tracking
 
 from allsource.eventsourcing.library import tracked
 from allsource.eventsourcing.mapping import notification, stored_event
+from allsource.eventsourcing.removed import deliverable
 from allsource.eventsourcing.retrying import append_idempotently
 from allsource.eventsourcing.sequences import Range, Sequences
+from allsource.storage.model.answers import Removals, removals_of
 from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
+from allsource.storage.model.events import Event
+from allsource.storage.model.partition import deletions_stream
 from allsource.storage.repository import EventStreamRepository
 
 EVENTS = "events"
 """The purpose of the recorder of an application's events."""
 SNAPSHOTS = "snapshots"
 """The purpose of the recorder of its snapshots."""
+_PAGE = 1000
 
 
 class Context:
@@ -32,6 +38,8 @@ class Context:
         no gaps in the application's sequence."""
         tag = name if purpose == EVENTS else f"{name}/{purpose}"
         self.sequences = Sequences(tag, may_come_late=purpose != EVENTS)
+        self._originals = Sequences(name, may_come_late=False) if purpose == SNAPSHOTS else None
+        """For snapshots: the events that they were taken of."""
 
     async def insert_events(
         self,
@@ -50,8 +58,15 @@ class Context:
     async def select_events(
         self, events: EventStreamRepository, originator_id: UUID | str, wanted: Range
     ) -> list[StoredEvent]:
-        """Select an originator's events by version."""
+        """Select an originator's events by version. Snapshots are withheld once any of its events was
+        removed, because they would bring that data back."""
         found = await self.sequences.select(events, originator_id, wanted)
+        if (
+            found
+            and self._originals
+            and await _has_removals(events, f"{self._originals.prefix}{originator_id}")
+        ):
+            return []
         return [stored_event(event, self.sequences.prefix) for event in found]
 
     async def select_notifications(
@@ -63,25 +78,58 @@ class Context:
         topics: Sequence[str],
         inclusive_of_start: bool,
     ) -> list[Notification]:
-        """A page of the sequence."""
+        """A page of the sequence. Removed events do not shorten it, because a short page marks the end."""
         first = 1 if start is None else max(1, start + (not inclusive_of_start))
         if stop is not None:
             limit = min(limit, stop + 1 - first)
         if limit < 1:
             return []
-        found = await events.read_tag(
-            self.sequences.tag, from_number=first, limit=limit, types=tuple(topics) or None
-        )
-        return [
-            notification(event, self.sequences.prefix)
-            for event in found
-            if stop is None or event.tag_number <= stop
-        ]
+        tag, wanted = self.sequences.tag, tuple(topics)
+        # Only an unfiltered read shows which numbers are deleted.
+        types = wanted if wanted and not await self._may_have_deletions(events) else None
+        found: list[Event] = []
+        size = limit
+        while len(found) < limit:
+            page = await events.read_tag(tag, from_number=first, limit=size, types=types)
+            is_last = len(page) < size or (stop is not None and page[-1].tag_number >= stop)
+            page = [event for event in page if stop is None or event.tag_number <= stop]
+            left = limit - len(found)
+            matching = [one for one in page if not wanted or one.type in wanted]
+            if len(live := [one for one in matching if not one.erased]) >= left:
+                page = [one for one in page if one.tag_number <= live[left - 1].tag_number]
+            if page:
+                last = page[-1].tag_number
+                deleted = 0 if types else last + 1 - first - len(page)
+                found += deliverable(
+                    tag, first, last, [one for one in matching if one.tag_number <= last], deleted
+                )
+                first = last + 1
+            if is_last:
+                break
+            size = max(size, min(2 * size, _PAGE))
+        return [notification(event, self.sequences.prefix) for event in found]
+
+    async def _may_have_deletions(self, events: EventStreamRepository) -> bool:
+        try:
+            await events.stream_info(
+                deletions_stream(self.sequences.partition(events), events.partition_count)
+            )
+        except NotFound:
+            return False
+        except AccessDenied:
+            pass
+        return True
 
     async def max_notification_id(self, events: EventStreamRepository) -> int | None:
-        """The number of the newest event; None if there is none."""
-        found = await events.read_tag(self.sequences.tag, limit=1, backward=True)
-        return found[0].tag_number if found else None
+        """The number of the newest event that a follower can reach; None if there is none."""
+        start, limit = None, 1
+        while start != 0 and (
+            page := await events.read_tag(self.sequences.tag, from_number=start, limit=limit, backward=True)
+        ):
+            if newest := next((event for event in page if not event.erased), None):
+                return newest.tag_number
+            start, limit = page[-1].tag_number - 1, _PAGE
+        return None
 
     async def insert_tracking(self, events: EventStreamRepository, tracking: Tracking) -> None:
         """Move the mark for a source. Raises `IntegrityError` unless the position is past the stored
@@ -100,3 +148,12 @@ class Context:
 
     def _name(self, source: str) -> str:
         return f"{self.sequences.prefix}{source}"
+
+
+async def _has_removals(events: EventStreamRepository, stream: str) -> bool:
+    try:
+        return removals_of(await events.stream_info(stream)) != Removals()
+    except NotFound as missing:
+        return "deleted_at" in missing.details
+    except StreamDeleted:
+        return True

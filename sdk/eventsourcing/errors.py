@@ -6,8 +6,10 @@ from allsource.eventsourcing.library import IntegrityError, OperationalError, Pr
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
+    EventsDeleted,
     InvalidRequest,
     MarkRefused,
+    StreamDeleted,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -20,6 +22,6 @@ def translated(error: AllsourceError) -> Exception:
     can never succeed, and `OperationalError` for a temporary failure."""
     if isinstance(error, _CONFLICTS):
         return IntegrityError(error.message)
-    if isinstance(error, InvalidRequest):
+    if isinstance(error, InvalidRequest | EventsDeleted | StreamDeleted):
         return ProgrammingError(error.message)
     return OperationalError(error.message)

@@ -10,12 +10,16 @@ read. A writer that loses a race reads again, finds its version taken, and raise
 Snapshots may arrive out of order without a conflict, for example from two threads. Such an event records
 the highest version before it, which tells a backward read how far to look. An aggregate's own events are
 always in order.
+
+A deleted aggregate does not exist, and can be created again. A selection that needs truncated or erased
+events raises `EventsDeleted`.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import NamedTuple
@@ -25,10 +29,11 @@ from eventsourcing.persistence import StoredEvent
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import behind, new_event, versions_of
 from allsource.eventsourcing.retrying import append_idempotently
-from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.answers import StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import NotFound, WrongExpectedVersion
+from allsource.storage.model.errors import EventsDeleted, NotFound, StreamDeleted, WrongExpectedVersion
 from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.recent import Recent
 from allsource.storage.repository import EventStreamRepository
@@ -109,8 +114,8 @@ class Sequences:
                     raise
                 is_sure = True
                 continue
-            for stream, head in heads.items():
-                self._heads.put(stream, head)
+            for stream, _, version in result.streams:
+                self._heads.put(stream, heads[stream]._replace(version=version))
             return list(range(result.tag_number - len(new) + 1, result.tag_number + 1))
 
     async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> Head:
@@ -122,14 +127,24 @@ class Sequences:
                 return known
             if first.version <= 1:
                 return _NO_EVENTS
-        last = await _read(events, first.stream, limit=1, backward=True)
-        return _head_at(last[0]) if last else _NO_EVENTS
+        try:
+            last = await events.read_stream(first.stream, limit=1, backward=True)
+            if last:
+                return _head_at(last[0])
+            if not self._may_come_late:
+                raise _incomplete(first.stream, "deleted")
+            return Head((await events.stream_info(first.stream)).current_version, -1)
+        except NotFound as missing:
+            if "deleted_at" in missing.details and first.version > 1 and not self._may_come_late:
+                raise IntegrityError(f"{first.stream!r} was deleted after it was loaded") from None
+            return _NO_EVENTS
 
     async def _arranged(
         self, events: EventStreamRepository, new: Sequence[_New], heads: dict[str, Head]
     ) -> list[StreamAppend]:
         """Build the appends of these events, and advance `heads`."""
-        placed: list[tuple[str, int, NewEvent]] = []
+        placed: list[tuple[str, Expectation, NewEvent]] = []
+        checked: set[str] = set()  # once is enough, and the later versions of a reopened stream are unknown
         for number, (stream, version, event) in enumerate(new):
             before = heads[stream]
             if version <= before.highest:
@@ -139,7 +154,8 @@ class Sequences:
                     )
                 event = behind(event, before.highest)
             heads[stream] = Head(before.version + 1, max(version, before.highest))
-            placed.append((stream, before.version, event))
+            placed.append((stream, "any" if stream in checked else before.version, event))
+            checked.add(stream)
         runs = [list(run) for _, run in groupby(placed, key=lambda one: one[0])]
         return [StreamAppend(run[0][0], [event for *_, event in run], run[0][1]) for run in runs]
 
@@ -157,9 +173,12 @@ class Sequences:
         stream = f"{self.prefix}{originator_id}"
         if wanted.most is not None and wanted.most < 1:
             return []
-        if wanted.desc or self._may_come_late:
-            return await self._backward(events, stream, wanted)
-        return await self._forward(events, stream, wanted)
+        if self._may_come_late:
+            return [event for event in await self._backward(events, stream, wanted) if not event.erased]
+        found = await (self._backward if wanted.desc else self._forward)(events, stream, wanted)
+        if any(event.erased for event in found):
+            raise _incomplete(stream, "erased")
+        return found
 
     async def _forward(self, events: EventStreamRepository, stream: str, wanted: Range) -> list[Event]:
         """Read an ordered stream. Its originator versions normally start at 0 or 1 without gaps, so the
@@ -172,19 +191,31 @@ class Sequences:
                 return []
             limit = up_to if limit is None else min(limit, up_to)
         found = await _read(events, stream, from_version=start, limit=limit)
-        if start > 1 and (not found or versions_of(found[0]).version > start):
-            found = await _read(events, stream, limit=None)
+        if found is None:
+            return []
+        if not found or versions_of(found[0]).version > start or _is_shifted(found[0], start):
+            if start > 1 or limit is not None:
+                found = await _read(events, stream, limit=None) or []
+            await _check_beginning(events, stream, found, wanted)
         if found and limit is None:
             self._heads.put(stream, _head_at(found[-1]))
-        return [event for event in found if wanted.holds(versions_of(event).version)][: wanted.most]
+        # An erased event has lost its originator version, so it may be a wanted one.
+        return [one for one in found if one.erased or wanted.holds(versions_of(one).version)][: wanted.most]
 
     async def _backward(self, events: EventStreamRepository, stream: str, wanted: Range) -> list[Event]:
         """Read backward from the end until no earlier event can match."""
         found: list[tuple[int, int, Event]] = []
         start = None if wanted.lte is None or self._may_come_late else max(1, wanted.lte + 1)
         limit = _PAGE if wanted.most is None or not wanted.desc else wanted.most + (wanted.lte is not None)
+        is_guess = True
         while True:
             page = await _read(events, stream, from_version=start, limit=limit, backward=True)
+            if page is None:
+                return []
+            if is_guess and start and (not page or _is_shifted(page[0], page[0].version)):
+                start, is_guess = None, False
+                continue
+            is_guess = False
             if page and start is None:
                 self._heads.put(stream, _head_at(page[0]))
             for event in page:
@@ -196,6 +227,31 @@ class Sequences:
             if not page or page[-1].version == 1:
                 return _chosen(found, wanted)
             start, limit = page[-1].version - 1, 4 * limit
+
+
+def _is_shifted(event: Event, start: int) -> bool:
+    """Whether deletions mislead a read that began at version `start`, and found this event first."""
+    return event.version > start or versions_of(event).version < event.version - 1
+
+
+async def _check_beginning(
+    events: EventStreamRepository, stream: str, every: Sequence[Event], wanted: Range
+) -> None:
+    """Raise `EventsDeleted` if a truncation has deleted wanted events. `every` is the whole stream."""
+    after = -1 if wanted.gt is None else wanted.gt
+    if every and (every[0].version == 1 or versions_of(every[0]).version <= after + 1):
+        return
+    with suppress(NotFound):
+        if removals_of(await events.stream_info(stream)).is_truncated:
+            raise _incomplete(stream, "deleted")
+
+
+def _incomplete(stream: str, how: str) -> EventsDeleted:
+    return EventsDeleted(
+        f"events of {stream!r} were {how}, so the aggregate cannot be rebuilt; delete the whole stream to"
+        " remove the aggregate",
+        stream=stream,
+    )
 
 
 def _is_enough(found: Sequence[tuple[int, int, Event]], wanted: Range, highest_before: int) -> bool:
@@ -222,9 +278,9 @@ async def _read(
     from_version: int | None = None,
     limit: int | None,
     backward: bool = False,
-) -> list[Event]:
-    """A page of a stream; empty if the stream does not exist."""
+) -> list[Event] | None:
+    """A page of a stream; None if the stream does not exist."""
     try:
         return await events.read_stream(stream, from_version=from_version, limit=limit, backward=backward)
-    except NotFound:
-        return []
+    except (NotFound, StreamDeleted):
+        return None

@@ -11,6 +11,7 @@ from typing import Self
 from eventsourcing.persistence import ApplicationRecorder, Notification, Subscription
 
 from allsource.eventsourcing.mapping import notification
+from allsource.eventsourcing.removed import deliverable
 from allsource.eventsourcing.sequences import Sequences
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.model.subscriptions import Selection, write_cursor
@@ -68,7 +69,8 @@ class Tail:
             following.trusts_cursor = True  # the library keeps a notification id, which has no history
             self._following = await following.__aenter__()
         _, span = await self._following.next_span()
-        return [notification(event, self._sequences.prefix) for event in reversed(span.events)]
+        found = deliverable(self._sequences.tag, span.first, span.next - 1, span.events, span.deleted)
+        return [notification(event, self._sequences.prefix) for event in reversed(found)]
 
     def _end(self) -> None:
         if self._ending is None:
