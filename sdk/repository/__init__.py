@@ -22,9 +22,9 @@ link      the client behind a `ClusterRepository`
 
 from allsource.repository.blocking import BlockingRepository
 from allsource.repository.cluster import ClusterRepository
-from allsource.storage.embedded.scavenging import ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed
+from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.errors import (
     CheckpointsUnsupported,
     Corrupt,

@@ -14,9 +14,14 @@ from typing import Any, TypeVar
 
 from allsource.client.blocking_subscription import BlockingSubscription
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.embedded.scavenging import ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
-from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
+from allsource.storage.model.answers import (
+    AppendResult,
+    PartitionStats,
+    ScavengeResult,
+    StreamAppend,
+    StreamInfo,
+)
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation

@@ -16,7 +16,7 @@ from allsource.repository.address import read_cluster_address
 from allsource.repository.link import Link
 from allsource.storage.embedded.queries import NO_LIMIT, PartitionRead, StreamRead, StreamsRead, TagRead
 from allsource.storage.embedded.stream_repository import EventStreamRepository
-from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
+from allsource.storage.model.answers import AppendResult, PartitionStats, ScavengeResult, StreamInfo
 from allsource.storage.model.append import (
     AppendRequest,
     check_expected_tag,
@@ -24,7 +24,7 @@ from allsource.storage.model.append import (
     partition_of_append,
 )
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.errors import CheckpointsUnsupported, StorageFault
+from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
@@ -129,6 +129,13 @@ class ClusterRepository(EventStreamRepository):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         return await self._link.send(request, partition)
+
+    async def scavenge(self) -> ScavengeResult:
+        """Raises `InvalidRequest`, which says what to do instead."""
+        raise InvalidRequest(
+            "a repository cannot scavenge a cluster: the nodes do it in the background, and an operator"
+            " completes it with `allsource scavenge --wait`"
+        )
 
     # -- reading
 

@@ -1,7 +1,8 @@
 """`Link`: the client behind a `ClusterRepository`.
 
 A repository's reads return lists, so one read may fetch several pages. It stops at the end that its first
-page reported, whatever is appended meanwhile.
+page reported, whatever is appended meanwhile. If a truncation overtakes a stream's read, it returns only
+what that left, so the result has no hole.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from allsource.client.client import PAGE_EVENTS, Client
 from allsource.client.paging import check_advance
 from allsource.client.unpacking import wanted_of
-from allsource.cluster.protocol.requests import PageRead, read_from
+from allsource.cluster.protocol.requests import PageRead, StreamPage, read_from
 from allsource.cluster.protocol.subscriptions import Page, newest_of
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
@@ -42,6 +43,8 @@ class Link(Client):
             read = read._replace(limit=min(most - len(found), PAGE_EVENTS))
             call = await self._start_read(read, partition, self._timeout_s)
             page: Page = await call.future
+            if isinstance(page, StreamPage) and page.first_version > 1:
+                found = [event for event in found if event.version >= page.first_version]
             found += wanted_of(page, call)
             newest = newest or newest_of(page)
             ends = len(found) >= most or not page.next_from

@@ -1,4 +1,4 @@
-"""Spans for appends, reads and handlers, named by OpenTelemetry's messaging conventions."""
+"""Spans for appends, deletions, reads and handlers, named by OpenTelemetry's messaging conventions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from opentelemetry import trace
 from opentelemetry.trace import Link, Span, SpanKind, Tracer, TracerProvider
 
-from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.answers import AppendResult, ScavengeResult
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.telemetry.events import context_of
@@ -19,6 +19,7 @@ from allsource.telemetry.events import context_of
 E = TypeVar("E")
 
 APPENDS = ("append", "append_many", "move_marks")
+REMOVALS = ("truncate", "delete", "erase", "retention", "set_retention", "scavenge")
 READS = (
     "read_stream",
     "read_partition",
@@ -36,7 +37,7 @@ _SYSTEM = {"messaging.system": "allsource"}
 
 
 def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E:
-    """Create a span for every append and read of this client or repository, and return it.
+    """Create a span for every append, read and deletion of this client or repository, and return it.
 
     Iterators and subscriptions create none; use `handling` for their events. `tracer_provider` defaults to
     the global one. Raises `InvalidRequest` for any other kind of object.
@@ -50,7 +51,7 @@ def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E
     reads: tuple[str, ...] = READS
     if not inspect.iscoroutinefunction(events.read_stream):
         appends, reads = (*appends, *APPENDS_BY_OTHERS), (*reads, *READS_BY_OTHERS)
-    for names, kind in ((appends, SpanKind.PRODUCER), (reads, SpanKind.CLIENT)):
+    for names, kind in ((appends, SpanKind.PRODUCER), ((*reads, *REMOVALS), SpanKind.CLIENT)):
         for name in names:
             call = getattr(events, name, None)
             if call is not None and not hasattr(call, "__wrapped__"):
@@ -96,8 +97,10 @@ class _Naming(NamedTuple):
             "messaging.operation.type": "send" if self.kind is SpanKind.PRODUCER else "receive",
             "messaging.operation.name": self.name,
         }
+        if self.name in REMOVALS:  # the conventions have no type for these operations
+            del attributes["messaging.operation.type"]
         about = arguments[0] if arguments else next(iter(options.values()), None)
-        if isinstance(about, tuple):  # a `StreamAppend`
+        if isinstance(about, tuple) and about:  # a `StreamAppend`
             about = about[0]
         if isinstance(about, str):
             attributes["messaging.destination.name"] = about
@@ -133,4 +136,7 @@ def _noted(result: Any, span: Span) -> Any:
         span.set_attribute("messaging.batch.message_count", events)
         span.set_attribute("allsource.partition", result.partition)
         span.set_attribute("allsource.duplicate", result.duplicate)
+    elif isinstance(result, ScavengeResult):
+        span.set_attribute("allsource.expired_events", result.expired_events)
+        span.set_attribute("allsource.removed_bytes", result.removed_bytes)
     return result

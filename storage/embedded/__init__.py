@@ -6,6 +6,7 @@ Modules
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
     live_events        the events of a log entry that deletions have left
     scavenging         when a repository applies retention policies and removes deleted data
+    log_scavenging     how `log_repository` does it
     group_sync         group commit: concurrent writers share one fsync
 
 `storage.repository` opens a repository by URL. The PostgreSQL repository is in `storage.postgres`.

@@ -24,6 +24,7 @@ from allsource.config.schema import Limits
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.live_events import SliceRange, events_of_entry, events_of_slice, state_in
+from allsource.storage.embedded.log_scavenging import Host, LogScavenging
 from allsource.storage.embedded.queries import (
     NO_LIMIT,
     PartitionRead,
@@ -47,7 +48,6 @@ from allsource.storage.model.append import (
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletions import (
-    Deletion,
     DeletionState,
     DeletionView,
     DeletionViews,
@@ -70,8 +70,6 @@ from allsource.storage.model.log import (
     forks_in,
 )
 from allsource.storage.model.partition import POLICY_STREAM, EntityId, partition_of, partition_of_tag
-from allsource.storage.model.retention_plan import Planner
-from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.subscriptions import Track
 
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
@@ -81,8 +79,6 @@ _BACKWARD_ENTRIES = 64
 _ENTRIES_AT_ONCE = 32
 _SLICES = 256
 _PAGE = 1000
-_TRUNCATIONS_AT_ONCE = 64
-"""How many truncations of a retention round share a sync."""
 
 _Slice = TypeVar("_Slice", StreamSlice, TagSlice)
 
@@ -111,9 +107,7 @@ class LogRepository(EventStreamRepository):
         self._durable: dict[int, int] = {}
         """The last synced index of each partition."""
         self._views: DeletionViews
-        self._planner: Planner | None = None
-        self._purging: asyncio.Future[None] | None = None
-        """The newest purge. Its thread outlives a caller that is cancelled."""
+        self._scavenging: LogScavenging
 
     async def __aenter__(self) -> Self:
         if self._is_entered:  # reopening would lose the events of an in-memory store
@@ -131,7 +125,10 @@ class LogRepository(EventStreamRepository):
             raise
         self._opened, self._process = storage, os.getpid()
         self._ends, self._durable = {}, {}
-        self._views, self._planner, self._purging = DeletionViews(storage), None, None
+        self._views = DeletionViews(storage)
+        self._scavenging = LogScavenging(
+            Host(lambda: self._still(storage), self._durable_end, self._remove)
+        )
         self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
         return self
 
@@ -216,57 +213,15 @@ class LogRepository(EventStreamRepository):
     # -- scavenging
 
     async def _scavenge(self, run: Run) -> ScavengeResult:
-        expired, removed = await self._expire(run), 0
-        if not self._storage.has_deletions:  # pruning marks would lock out the previous release
-            return ScavengeResult(0, 0)
-        for partition in range(self.partition_count):
-            bound = await self._durable_end(partition)
-            scavenge = Scavenge(self._storage, partition, bound, run.forget_until_us)
-            for _ in scavenge.steps():
-                await self._pause(run)
-            removed += scavenge.removed_bytes
-        if self._purging is not None:
-            await asyncio.wait([self._purging])
-        purge = partial(self._storage.purge, complete=run.is_thorough)
-        self._purging = asyncio.ensure_future(in_thread(purge))
-        self._purging.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.shield(self._purging)
-        return ScavengeResult(expired, removed)
+        if run.policies and not run.is_thorough and self._has_inherited_policies():
+            run = run._replace(policies=())  # reading an old backup must not expire its events
+        return await self._scavenging.run(run)
 
-    async def _expire(self, run: Run) -> int:
-        """Apply the retention policies, and return how many events they deleted."""
-        if not run.policies:
-            return 0
-        if self._planner is None or self._planner.policies != run.policies:
-            self._planner = Planner(self._storage, run.policies)
-        bounds = {one: await self._durable_end(one) for one in range(self.partition_count)}
-        steps = self._planner.round(run.now_us, bounds, exact=run.is_thorough)
-        due: list[Deletion] = []
-        count = 0
-        for expired in steps:
-            if expired is not None and (command := expired.command):
-                due.append(command)
-                count += expired.events
-            if len(due) == _TRUNCATIONS_AT_ONCE and not await self._truncate(due, run):
-                return count
-            await self._pause(run)
-        await self._truncate(due, run)
-        return count
-
-    async def _truncate(self, due: list[Deletion], run: Run) -> bool:
-        """Carry out the truncations and empty the list. Returns False if the policies have changed."""
-        if await self._policies() != run.policies:
-            return False
-        await asyncio.gather(*map(self._remove, due))
-        due.clear()
-        return True
-
-    async def _pause(self, run: Run) -> None:
-        """Raises `StorageFault` if the storage was closed meanwhile, so that no further step touches it."""
-        storage = self._storage
-        await run.pause()
-        if self._storage is not storage:
-            raise StorageFault("this repository was closed while it scavenged")
+    def _has_inherited_policies(self) -> bool:
+        partition = partition_of(POLICY_STREAM, self.partition_count)
+        head = self._storage.head(partition, POLICY_STREAM)
+        forks = forks_in(self._end(partition).configurations)
+        return head is not None and any(head.index <= fork.after for fork in forks)
 
     async def _durable_end(self, partition: int) -> int:
         index = self._end(partition).last_index
@@ -407,6 +362,7 @@ class LogRepository(EventStreamRepository):
                     event
                     for event in events_of_entry(entry, view, records=records)
                     if low <= event.position <= high and (types is None or event.type in types)
+                    if records or event.stream != POLICY_STREAM
                 ]
                 found += reversed(events) if backward else events
                 if len(found) >= most:
@@ -468,7 +424,7 @@ class LogRepository(EventStreamRepository):
         state = state_in(view, stream)
         await self._wait_until_durable(partition, max(head.index, _record_index(view)))
         state.check_readable(stream, head.version)
-        return _info(partition, stream, head).beginning_at(state.first_version)
+        return state.described(_info(partition, stream, head))
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
         if wanted.partition is not None:
@@ -483,7 +439,7 @@ class LogRepository(EventStreamRepository):
         while heads := self._storage.streams(partition, prefix=prefix, after=after, limit=most):
             view = self._view(partition)
             infos = [_info(partition, stream, head) for stream, head in heads]
-            found += infos if view is None else listed(infos, view.state_of, prefix)
+            found += listed(infos, partial(state_in, view), prefix)
             index = max(head.index for _, head in heads)
             await self._wait_until_durable(partition, max(index, _record_index(view)))
             if len(heads) < most or len(found) >= wanted.most:
@@ -525,6 +481,12 @@ class LogRepository(EventStreamRepository):
         if self._sync.failure is not None:
             raise StorageFault(f"a sync failed ({self._sync.failure}); close this repository and reopen it")
         return self._opened
+
+    def _still(self, storage: Storage) -> Storage:
+        """Return `storage`. Raises `StorageFault` if the repository has closed it."""
+        if self._storage is not storage:
+            raise StorageFault("this repository was closed and opened again during the call")
+        return storage
 
     def _view(self, partition: int) -> DeletionView | None:
         """The partition's deletions, durable or not. It is valid until the caller awaits."""

@@ -14,6 +14,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from allsource.storage.concurrency.background import keep_running
+from allsource.storage.model.answers import ScavengeResult as ScavengeResult
 from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.retention import Policies
@@ -30,15 +31,6 @@ _WORK_S = 0.002
 _PAUSE_MAX_S = 1.0
 
 _log = logging.getLogger("allsource")
-
-
-class ScavengeResult(NamedTuple):
-    """What one call of `scavenge` did. It does not count earlier work in the background."""
-
-    expired_events: int
-    """How many events the retention policies deleted."""
-    removed_bytes: int
-    """The stored size of what was removed."""
 
 
 class Run(NamedTuple):

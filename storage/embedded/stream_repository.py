@@ -50,12 +50,12 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
-    EventsDeleted,
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
     StreamDeleted,
     Unavailable,
+    overtaken,
 )
 from allsource.storage.model.events import Event, Events, NewEvent, as_events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
@@ -334,9 +334,14 @@ class EventStreamRepository(ABC):
         """Replace all retention policies, durably. They take effect in the background, or at the next
         `scavenge`. Raises `InvalidRequest`."""
         wanted = policies_of(policies)
-        if wanted != await self._policies():  # a program may set them at every start
+        # A program may set them at every start, so only a change is stored.
+        if wanted != await self._policies() or self._has_inherited_policies():
             part = AppendPart(POLICY_STREAM, ANY, policy_chunks(wanted, new_event_id()))
             await self._append_own(AppendRequest((part,)))
+
+    def _has_inherited_policies(self) -> bool:
+        """Whether the policies came with the checkpoint from which this store was opened."""
+        return False
 
     async def scavenge(self) -> ScavengeResult:
         """Apply the retention policies, and remove all deleted and erased data from the store's files.
@@ -391,7 +396,7 @@ class EventStreamRepository(ABC):
             StreamRead.of(stream, self.partition_count, from_version, _PAGE_EVENTS, backward, as_of)
         ):
             if has_begun and from_version and page[0].version > from_version:
-                raise _overtaken(stream, from_version, page[0].version)
+                raise overtaken(stream, from_version, page[0].version)
             for event in page:
                 yield event
             has_begun, from_version = True, page[-1].version + (-1 if backward else 1)
@@ -401,7 +406,7 @@ class EventStreamRepository(ABC):
         if may_have_more and from_version:
             first = (await self._stream_info(EntityId(stream))).first_version
             if first > from_version:
-                raise _overtaken(stream, from_version, first)
+                raise overtaken(stream, from_version, first)
 
     @abstractmethod
     async def _read_stream(self, wanted: StreamRead) -> list[Event]: ...
@@ -660,15 +665,6 @@ class EventStreamRepository(ABC):
 
     @abstractmethod
     async def _partition_stats(self, partition: int) -> PartitionStats: ...
-
-
-def _overtaken(stream: str, wanted: int, first: int) -> EventsDeleted:
-    return EventsDeleted(
-        f"versions {wanted} to {first - 1} of stream {stream!r} were deleted during this iteration;"
-        " read the stream again",
-        stream=stream,
-        count=first - wanted,
-    )
 
 
 def _parts(arguments: Sequence[Any], expected_version: Expectation | None) -> Sequence[Any]:

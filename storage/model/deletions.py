@@ -183,7 +183,7 @@ def _deletable(stream: str) -> str:
     check_stream_id(stream)
     if is_system_stream(stream):
         raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot be removed")
-    return stream
+    return str.__str__(stream)  # msgspec encodes no subclass, such as `EntityId`
 
 
 def _too_many_ranges(actual: int) -> TooLarge:

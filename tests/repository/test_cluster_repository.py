@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -10,10 +11,12 @@ import pytest
 from allsource.config.schema import Limits, Settings
 from allsource.repository import open_repository
 from allsource.storage.embedded.stream_repository import EventStreamRepository
-from allsource.storage.model.errors import OutcomeUnknown, StorageFault, Unavailable
+from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, StorageFault, Unavailable
 from allsource.storage.model.events import Event, NewEvent
 from allsource.testing.node import MemoryNode
+from tests.storage.deletion_contract import DeletionContract, Scavenge
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract
+from tests.waiting import until
 
 
 class LimitedNode(MemoryNode):
@@ -34,6 +37,17 @@ class LimitedNode(MemoryNode):
             member = self._node.parts.participation.member
             assert member is not None
             member.service._batcher._wall_us = self._clock
+
+    def scavenge(self) -> None:
+        """Do what `allsource scavenge --wait` asks of a node."""
+
+        async def run() -> None:
+            scavenger = self._node.parts.participation.member.scavenger
+            await scavenger.request()
+            await until(lambda: scavenger.report()["finished"] >= scavenger.report()["requested"])
+            assert scavenger.report()["problems"] == []
+
+        self._thread.wait(run())
 
 
 class ClusterBackend:
@@ -58,6 +72,9 @@ class ClusterBackend:
     def reopens(self) -> bool:
         return True
 
+    async def scavenge(self, repository: EventStreamRepository) -> None:
+        await asyncio.to_thread(self._node.scavenge)
+
     def close(self) -> None:
         if self._node is not None:
             self._node.__exit__(None, None, None)
@@ -69,6 +86,22 @@ class TestClusterRepository(RepositoryContract):
         backend = ClusterBackend()
         yield backend
         backend.close()
+
+
+class TestClusterDeletion(DeletionContract):
+    @pytest.fixture
+    def backend(self) -> Iterator[RepositoryBackend]:
+        backend = ClusterBackend()
+        yield backend
+        backend.close()
+
+    @pytest.fixture
+    def scavenge(self, backend: ClusterBackend) -> Scavenge:
+        return backend.scavenge
+
+    async def test_scavenging_is_left_to_the_operator(self, events: EventStreamRepository) -> None:
+        with pytest.raises(InvalidRequest, match="allsource scavenge"):
+            await events.scavenge()
 
 
 async def test_a_failed_read_after_saving_an_aggregate_is_not_a_rejection(

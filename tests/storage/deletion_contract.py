@@ -7,13 +7,13 @@ their data, and after the deduplication window has passed and scavenging has rem
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from random import Random
 
 import pytest
 
-from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.answers import Removals, StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventsDeleted,
@@ -35,11 +35,14 @@ A, B = "a{t}", "b{t}"
 """Two streams with one tag, and therefore in one partition."""
 PARTITION = partition_of(A)
 
+Scavenge = Callable[[EventStreamRepository], Awaitable[object]]
+
 
 class Store:
     """An open repository, its clock, and how far the test scavenges it."""
 
-    def __init__(self, events: EventStreamRepository, clock: Clock, stage: str) -> None:
+    def __init__(self, events: EventStreamRepository, clock: Clock, stage: str, scavenge: Scavenge) -> None:
+        self._scavenge = scavenge
         self.events = events
         self.clock = clock
         self.stage = stage
@@ -55,7 +58,7 @@ class Store:
         if self.stage == "forgotten":
             self.clock.now += timedelta(hours=25)
         if self.stage != "hidden":
-            await self.events.scavenge()
+            await self._scavenge(self.events)
 
     async def fill(self, stream: str, *counts: int) -> None:
         """Make one append for each count. The data of the events counts from 1."""
@@ -89,15 +92,20 @@ async def catch_up(subscription: Subscription) -> tuple[list[Event], int]:
 class DeletionContract:
     """A backend's test module subclasses this and supplies a `backend` fixture."""
 
+    @pytest.fixture
+    def scavenge(self) -> Scavenge:
+        """Scavenges a repository's store completely."""
+        return lambda events: events.scavenge()
+
     @pytest.fixture(params=["hidden", "cleared", "forgotten"])
     async def store(
-        self, backend: RepositoryBackend, request: pytest.FixtureRequest
+        self, backend: RepositoryBackend, scavenge: Scavenge, request: pytest.FixtureRequest
     ) -> AsyncIterator[Store]:
         clock = Clock()
         # A node scavenges by the real clock, so only the last stage may lie outside its window.
         clock.now = datetime.now(UTC) - timedelta(days=30 if request.param == "forgotten" else 0)
         async with backend.make(clock=clock) as events:
-            yield Store(events, clock, request.param)
+            yield Store(events, clock, request.param, scavenge)
 
     @pytest.fixture
     async def events(self, backend: RepositoryBackend) -> AsyncIterator[EventStreamRepository]:
@@ -225,11 +233,41 @@ class DeletionContract:
         )
         assert isinstance(deleted, WrongExpectedVersion) != isinstance(appended, WrongExpectedVersion)
 
+    async def test_stream_info_tells_a_truncated_stream_from_a_reopened_one(
+        self, events: EventStreamRepository
+    ) -> None:
+        async def removals() -> Removals:
+            return removals_of(await events.stream_info(A))
+
+        await events.append(A, numbers(1, 5))
+        assert await removals() == Removals()
+        await events.erase(A, [1, 3, 4])
+        assert await removals() == Removals(1, False, 3)
+        await events.truncate(A, 2)
+        assert await removals() == Removals(2, True, 2)
+        await events.delete(A)
+        with pytest.raises(NotFound) as missing:
+            await removals()
+        assert missing.value.details["deleted_at"] == 5
+        await events.append(A, numbers(6, 6))
+        assert await removals() == Removals(6, False, 0)
+
+    @pytest.mark.parametrize("before", [140, 151])
+    async def test_an_iteration_that_a_truncation_overtakes_fails(
+        self, events: EventStreamRepository, before: int
+    ) -> None:
+        await events.append(A, numbers(1, 150))
+        iteration = events.stream(A)
+        await anext(iteration)
+        await events.truncate(A, before)
+        with pytest.raises(EventsDeleted):
+            _ = [event async for event in iteration]
+
     # -- retries
 
     @pytest.mark.parametrize("scavenges", [False, True])
     async def test_a_late_retry_brings_nothing_back(
-        self, events: EventStreamRepository, scavenges: bool
+        self, events: EventStreamRepository, scavenge: Scavenge, scavenges: bool
     ) -> None:
         sent = [(stream, numbers(1, 2)) for stream in ("deleted", "truncated", "erased") for _ in range(3)]
         results = [await events.append(stream, batch) for stream, batch in sent]
@@ -237,7 +275,7 @@ class DeletionContract:
         await events.truncate("truncated", 6)
         await events.erase("erased", [2, 3, 4])
         if scavenges:
-            await events.scavenge()
+            await scavenge(events)
         before = [event async for event in events.read_all()]
         assert len(before) == 7
         for (stream, batch), result in zip(sent, results, strict=True):
@@ -432,10 +470,15 @@ class DeletionContract:
         with pytest.raises(InvalidRequest):
             await events.set_retention([{"prefix": "log-"}])
         assert list(await events.retention()) == policies
+        assert await events.list_streams() == [event async for event in events.read_all()] == []
+        assert await events.count_streams() == 0
+        assert await catch_up(events.subscribe()) == ([], 0)
         await events.set_retention([])
         assert list(await events.retention()) == []
 
-    async def test_scavenging_applies_the_policies(self, backend: RepositoryBackend) -> None:
+    async def test_scavenging_applies_the_policies(
+        self, backend: RepositoryBackend, scavenge: Scavenge
+    ) -> None:
         clock = Clock()
         clock.now = datetime.now(UTC) - timedelta(days=10)
         async with backend.make(clock=clock) as events:
@@ -446,11 +489,10 @@ class DeletionContract:
             await events.set_retention(
                 [RetentionPolicy("log-", max_count=3), RetentionPolicy("metrics-", max_age="1d")]
             )
-            await events.scavenge()
+            await scavenge(events)
             found = {
                 one.stream: versions(await events.read_stream(one.stream))
                 for one in await events.list_streams()
-                if one.stream[0] != "$"
             }
             assert found == {
                 "log-1": [3, 4, 5],
@@ -461,12 +503,14 @@ class DeletionContract:
 
     # -- persistence, and everything together
 
-    async def test_deletions_and_policies_survive_a_kill(self, backend: RepositoryBackend) -> None:
+    async def test_deletions_and_policies_survive_a_kill(
+        self, backend: RepositoryBackend, scavenge: Scavenge
+    ) -> None:
         async with backend.make() as events:
             for stream in ("a", "b", "c"):
                 await events.append(stream, numbers(1, 3))
             await events.truncate("a", 3)
-            await events.scavenge()
+            await scavenge(events)
             await events.set_retention([RetentionPolicy("log-", max_count=3)])
             await events.erase("b", [2])
             await events.delete("c", forever=True)

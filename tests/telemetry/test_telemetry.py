@@ -54,6 +54,23 @@ def attributes(span: ReadableSpan) -> dict[str, object]:
     return {name.rpartition(".")[2]: value for name, value in span.attributes.items()}
 
 
+async def test_deletions_and_scavenging_have_spans(traces: Traces) -> None:
+    async with open_repository("memory://") as events:
+        await events.append("log-1", [NewEvent.json("Logged") for _ in range(4)])
+        instrument(events, tracer_provider=traces.provider)
+        await events.set_retention([{"prefix": "log-", "max_count": 3}])
+        await events.scavenge()
+        await events.truncate("log-1", 3)
+        await events.erase("log-1")
+        await events.delete("log-1")
+        await events.set_retention(())
+    spans = traces.take()
+    names = ["set_retention", "scavenge", "truncate", "erase", "delete", "set_retention"]
+    assert [span.name for span in spans] == names
+    assert attributes(spans[1])["expired_events"] == 1
+    assert [span.attributes["messaging.destination.name"] for span in spans[2:5]] == ["log-1"] * 3
+
+
 async def test_a_client_makes_a_span_for_each_call(allsource_node: MemoryNode, traces: Traces) -> None:
     async with allsource_node.client() as plain:
         client = instrument(plain, tracer_provider=traces.provider)

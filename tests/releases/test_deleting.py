@@ -1,0 +1,80 @@
+"""Stores of the released commits can be deleted from, and the previous release opens a store until then."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from allsource.cli.app import run
+from allsource.client import NewEvent
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.events import JSON
+from allsource.storage.model.partition import is_system_stream
+from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.repository import open_repository
+from tests.releases.builds import FORMAT_2, RELEASES, build_of
+from tests.releases.stores import Recorded, acknowledged, contents, unpack
+
+OPEN = """
+import asyncio, sys
+from allsource.storage.model.errors import StorageFault
+from allsource.storage.repository import open_repository
+
+async def main():
+    try:
+        async with open_repository(sys.argv[1]) as events:
+            print(len(await events.read_stream("order-1")))
+    except StorageFault as error:
+        print(type(error).__name__, error)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("window_s", [86_400, 0])
+@pytest.mark.parametrize("commit", RELEASES)
+async def test_a_released_store_is_deleted_from_and_scavenged(commit, window_s, tmp_path):
+    path = unpack(commit, "repository", tmp_path)
+    address = f"rocksdb://{path}?deduplication_window_s={window_s}"
+    recorded = Recorded(commit, "repository")
+    left = set(recorded.events)
+    async with open_repository(address) as store:
+        streams = [one for one in recorded.streams().items() if not is_system_stream(one[0])]
+        for number, (stream, events) in enumerate(streams):
+            if number % 4 == 0:
+                await store.delete(stream)
+                left -= set(events)
+            elif number % 4 == 1:
+                await store.truncate(stream, len(events))
+                left -= set(events[:-1])
+            elif number % 4 == 2:
+                await store.erase(stream, [1])
+                left ^= {
+                    events[0],
+                    events[0]._replace(data=b"", metadata=b"", encoding=JSON),
+                }
+        assert acknowledged([event async for event in store.read_all()]) == acknowledged(list(left))
+        assert (await store.scavenge()).removed_bytes > 0
+    assert run(["verify", "--data-dir", str(path)]) == 0
+    async with open_repository(address) as store:
+        assert acknowledged([event async for event in store.read_all()]) == acknowledged(list(left))
+        for stream, events in streams:
+            if not stream.startswith("$"):
+                appended = await store.append(stream, NewEvent.json("Later"))
+                assert appended.streams[0].last_version == len(events) + 1
+
+
+async def test_the_previous_release_opens_a_store_until_its_first_deletion(tmp_path):
+    previous, address = build_of(FORMAT_2), f"rocksdb://{tmp_path}"
+    async with open_repository(address) as store:
+        for position in (1, 2):
+            await store.append("order-1", NewEvent.json("Placed"), marks=[Mark("reader", position, 0)])
+        await store.set_retention([RetentionPolicy("order-", max_age=timedelta(days=1))])
+        await store.scavenge()
+    assert previous.run("-c", OPEN, address).split() == ["2"]
+    async with open_repository(address) as store:
+        await store.truncate("order-1", 2)
+    before = contents(tmp_path)
+    assert previous.run("-c", OPEN, address).split()[0] == "FormatTooNew"
+    assert contents(tmp_path) == before
