@@ -7,6 +7,7 @@ import shutil
 import signal
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import yaml
 
@@ -31,9 +32,9 @@ def file_of(cluster: ClusterProcess, *node_ids: str) -> Path:
     return path
 
 
-async def founded(clusters: Clusters, nodes: int, founders: int) -> ClusterProcess:
+async def founded(clusters: Clusters, nodes: int, founders: int, **settings: Any) -> ClusterProcess:
     """A cluster of the first nodes in a config file. The remaining nodes have never started."""
-    cluster = await clusters.adopt(clusters.config(nodes))
+    cluster = await clusters.adopt(clusters.config(nodes, **settings))
     first, later = cluster.ids[:founders], cluster.ids[founders:]
     config = file_of(cluster, *first)
     for node_id in first:

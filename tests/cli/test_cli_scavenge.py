@@ -1,0 +1,125 @@
+"""`allsource scavenge` and its routes, against nodes in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+import structlog
+
+from allsource.cli import scavenge as command
+from allsource.cli.app import run
+from allsource.cli.control.cluster import write_config
+from allsource.client import NewEvent
+from allsource.config.load import load_settings
+from allsource.node.replica.scavenger import Scavenger
+from allsource.storage.model.errors import UpgradeRequired
+from tests.node.test_daemon import Nodes
+from tests.waiting import until
+
+MARKER = "q8Zr1Lw5Xc7Vb3Nm"
+
+
+@pytest.fixture
+async def nodes(tmp_path, monkeypatch):
+    for module in ("scavenge", "checkpoint"):  # a command runs in a thread, which cannot handle signals
+        monkeypatch.setattr(f"allsource.cli.{module}.run_loop", asyncio.run)
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    config = write_config(
+        tmp_path,
+        ["n1"],
+        cluster_name="shop",
+        secret="a cluster secret",
+        client_secret="a client secret",
+        partitions=2,
+    )
+    nodes = Nodes(load_settings(config))
+    nodes.config = config
+    await nodes.start()
+    await nodes.ready()
+    yield nodes
+    await nodes.stop()
+
+
+async def allsource(nodes, *words):
+    return await asyncio.to_thread(run, [*words, "--config", str(nodes.config)])
+
+
+def files_with_marker(nodes):
+    files = (nodes.settings.node("n1").data_dir / "db").iterdir()
+    return [path for path in files if MARKER.encode() in path.read_bytes()]
+
+
+async def erase_a_marker(nodes, stream="customer"):
+    async with nodes.client() as client:
+        await client.append(stream, NewEvent.json("T", MARKER))
+        assert files_with_marker(nodes)
+        await client.erase(stream)
+
+
+async def test_each_scavenge_removes_what_was_erased_before_it(nodes):
+    for stream in ("first", "second"):
+        await erase_a_marker(nodes, stream)
+        assert await allsource(nodes, "scavenge", "--wait") == 0
+        assert not files_with_marker(nodes)
+
+
+async def test_only_a_checkpoint_that_may_hold_deleted_data_is_reported(nodes, capsys):
+    assert await allsource(nodes, "checkpoint", "monday") == 0
+    assert await allsource(nodes, "scavenge", "--wait") == 0  # nothing was ever deleted
+    await erase_a_marker(nodes)
+    capsys.readouterr()
+    assert await allsource(nodes, "scavenge", "--wait") == 1
+    assert "checkpoints/monday" in capsys.readouterr().out
+
+
+async def test_a_dry_run_and_bad_arguments_start_nothing(nodes, capsys):
+    assert await allsource(nodes, "scavenge", "--dry-run", "--wait") == 2
+    assert (await nodes.http("n1", "/v1/scavenge", {"wait": True}))[0] == 400
+    assert await allsource(nodes, "scavenge", "--dry-run", "--json") == 0
+    (report,) = json.loads(capsys.readouterr().out)["nodes"]
+    assert report["requested"] == 0
+
+
+async def test_nothing_starts_until_every_member_is_upgraded(nodes, capsys, monkeypatch):
+    scavenger = nodes.running["n1"].parts.participation.member.scavenger
+    monkeypatch.setattr(scavenger, "_refusal", lambda: UpgradeRequired("n2 is too old"))
+    assert await allsource(nodes, "scavenge") == 1
+    assert f"[{UpgradeRequired.code}]" in capsys.readouterr().err
+    assert scavenger.report()["requested"] == 0
+
+
+async def test_a_node_that_restarts_is_asked_again(nodes, monkeypatch):
+    monkeypatch.setattr(command, "SILENCE_S", 600.0)
+    polled, follow = [], command._Node.follow
+    monkeypatch.setattr(command._Node, "follow", lambda *given: polled.append(1) or follow(*given))
+    with monkeypatch.context() as patch:
+        patch.setattr(Scavenger, "_wake", lambda self: None)
+        await erase_a_marker(nodes)
+        waiting = asyncio.create_task(allsource(nodes, "scavenge", "--wait"))
+        await until(lambda: polled)
+        await nodes.stop()
+    await nodes.start()
+    assert await waiting == 0
+    assert not files_with_marker(nodes)
+
+
+async def test_a_consumer_group_continues_after_its_old_moves_are_pruned(nodes):
+    seen = []
+
+    async def handle(event, context):
+        seen.append(event.version)
+
+    async with nodes.client() as client:
+        for first in (1, 4):
+            consumer = client.consumer("billing", prefix="order-")(handle)
+            running = asyncio.create_task(consumer.run())
+            for version in range(first, first + 3):
+                await client.append("order-1", NewEvent.json("T", version))
+                await until(lambda version=version: version in seen)
+            consumer.stop()
+            await running
+            assert await allsource(nodes, "scavenge", "--wait") == 0
+    assert seen == [1, 2, 3, 4, 5, 6]
+    assert (await nodes.http("n1", "/v1/scavenge"))[1]["rewritten_entries"]
