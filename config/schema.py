@@ -296,7 +296,7 @@ class ScavengeSettings:
     then, each deleted append keeps its index rows. Lower it if retention removes many small events."""
 
     loop_percent: Annotated[int, Count(1, 100)] = 10
-    """The share of a busy node's time that rewriting may take. Raise it if pending deletions accumulate."""
+    """The share of a busy node's time that rewriting takes. A node that falls behind takes up to half."""
 
     purge_interval_ms: Annotated[int, Period(1000, 3650 * _DAY_MS)] = 7 * _DAY_MS
     """The shortest time between two automatic complete purges, after which no file holds deleted data. One

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
+from allsource.cluster.protocol.requests import StreamPage
 from allsource.node.checkpoints import Checkpoints
+from allsource.node.reconcile.reconciler import NEWEST, map_in
 from allsource.node.replica.member import ServingNode
-from allsource.node.replica.scavenger import Scavenger
-from allsource.storage.model.errors import CheckpointsUnsupported, NoOwner
+from allsource.node.requests.internal import asked
+from allsource.storage.model.errors import CheckpointsUnsupported, NoOwner, NotFound
 
 
 class Scavenging:
@@ -24,12 +27,15 @@ class Scavenging:
 
     async def start(self) -> dict[str, Any]:
         """Request a scavenge, and return the report."""
-        await self._scavenger().request()
+        member = self._serving()
+        with suppress(NotFound):  # the scavenge must cover the replicas that the newest map assigns here
+            member.reconciler.heard(map_in(await asked(member.service.submit, NEWEST, StreamPage)))
+        await member.scavenger.request()
         return await self.report()
 
     async def report(self) -> dict[str, Any]:
         """The scavenger's state, and the checkpoints that may hold deleted data, as JSON."""
-        scavenger = self._scavenger()
+        scavenger = self._serving().scavenger
         try:
             listed = (await self._checkpoints.listed())["checkpoints"]
         except CheckpointsUnsupported:
@@ -37,11 +43,11 @@ class Scavenging:
         holding = [one for one in listed if scavenger.may_hold_deleted(_seconds(one["taken"]))]
         return {"node": self._node_id, **scavenger.report(), "checkpoints": holding}
 
-    def _scavenger(self) -> Scavenger:
+    def _serving(self) -> ServingNode:
         member = self._member()
         if member is None:
             raise NoOwner("this node has not joined its cluster yet")
-        return member.scavenger
+        return member
 
 
 def _seconds(time: str | None) -> float | None:

@@ -36,8 +36,10 @@ ROUND_S = 2.0
 AFTER_FAILURE_S = 30.0
 SLICE_US = 2_000
 """How long scavenging holds the event loop at a time."""
-IDLE_PERCENT = 50
-"""The share of the loop while nothing has been committed for `_IDLE_US`."""
+RAISED_PERCENT = 50
+"""The share of the loop while nothing has been committed for `_IDLE_US`, and the most for catching up."""
+LAGGING_US = 10_000_000
+"""After a round that took longer, the share follows the rate at which work arrives."""
 MOVES_KEPT_S = 600
 """How long superseded moves of marks stay. A restore without a cut returns consumer groups to them."""
 STALL_S = 20.0
@@ -61,6 +63,15 @@ class _Stored(NamedTuple):
     """What that purge covered: the partition, the replica's number and its last cleared record."""
     clean_since_s: int = 0
     """When the first purge that covered the same ended. Later checkpoints hold none of the data."""
+
+
+def share_to_keep_up(least: int, worked_us: int, took_us: int, arrived_in_us: int) -> int:
+    """The percentage of the loop for the next round. The last one took `took_us`, of which it worked for
+    `worked_us`, on what had accumulated in `arrived_in_us`. With too small a share, each round would be
+    longer than the one before, and the disk would fill up."""
+    if took_us < LAGGING_US:
+        return least
+    return max(least, min(RAISED_PERCENT, 150 * worked_us // max(1, arrived_in_us)))
 
 
 class Scavenger:
@@ -107,6 +118,8 @@ class Scavenger:
         """The ids of the newest request and of the newest finished one: their times in microseconds."""
         self._problems: list[str] = []
         """Why the newest finished request is incomplete."""
+        self._unapplied: list[str] = []
+        """Why the newest request could not apply the retention policies."""
         self._state = "idle"
         self._pending: dict[int, int] = {}
         """By partition, the deletion records whose data is still in the log."""
@@ -114,6 +127,8 @@ class Scavenger:
         self._purged_entries = -1
         """The value of `_rewritten_entries` at the last purge. An earlier process may have left work."""
         self._purge_at_us = 0
+        self._percent = settings.loop_percent
+        self._round_began_us, self._worked_us = steady_us(), 0
         self._commit_sum = self._committed_at_us = self._slice_began_us = 0
 
     def start(self) -> None:
@@ -131,7 +146,11 @@ class Scavenger:
         """Apply the retention policies, and start a complete scavenge. `report` shows its progress."""
         if (refusal := self._refusal()) is not None:
             raise refusal
-        await self._apply_policies()
+        try:
+            await self._apply_policies()
+            self._unapplied = []
+        except AllsourceError as error:  # what is already deleted can still be removed
+            self._unapplied = [f"the retention policies were not applied: {error.message}"]
         if self._stored is None:
             self._save(_Stored())
         self._requested = max(self._requested + 1, self._wall_us())
@@ -184,7 +203,7 @@ class Scavenger:
         request, problems, pause_s = self._requested, [], ROUND_S
         try:
             if request > self._finished:
-                problems = await self._serve()
+                problems = [*self._unapplied, *await self._serve()]
             else:
                 pause_s = await self._background()
         except AllsourceError as error:
@@ -206,6 +225,8 @@ class Scavenger:
         if self._refusal() is not None:
             return ROUND_S
         unfinished = await self._round(self._wall_us() - MOVES_KEPT_S * 1_000_000, is_requested=False)
+        if self._requested > self._finished:
+            return 0
         stored, began_us = self._stored or _Stored(), self._steady_us()
         age_ms = abs(self._wall_us() // 1000 - stored.purged_s * 1000)
         if age_ms >= self._settings.purge_interval_ms and self._cleared() != stored.cleared:
@@ -275,8 +296,11 @@ class Scavenger:
         is below `at_least`."""
         storage, groups, unfinished = self._storage, self._replica.core.groups, []
         self._pending = {p: self._pending_in(p) for p in self._partitions if p in groups}
-        self._state, self._slice_began_us = "rewriting", self._steady_us()
+        began_us, self._worked_us = self._steady_us(), 0
+        self._state, self._slice_began_us = "rewriting", began_us
         for partition in self._partitions:
+            if not is_requested and self._requested > self._finished:
+                return self._partitions[partition:]
             if (group := groups.get(partition)) is None:
                 continue
             try:
@@ -295,6 +319,13 @@ class Scavenger:
             except Corrupt as fault:
                 self._quarantine(partition, fault)
             await self._rest()
+        self._percent = share_to_keep_up(
+            self._settings.loop_percent,
+            self._worked_us,
+            self._steady_us() - began_us,
+            began_us - self._round_began_us,
+        )
+        self._round_began_us = began_us
         return unfinished
 
     async def _follow(self, partition: int, run: Scavenge) -> bool:
@@ -321,9 +352,10 @@ class Scavenger:
             return
         if (total := sum(self._commits().values())) != self._commit_sum:
             self._commit_sum, self._committed_at_us = total, now
-        percent = self._settings.loop_percent
+        self._worked_us += worked_us
+        percent = self._percent
         if now - self._committed_at_us > _IDLE_US:
-            percent = max(percent, IDLE_PERCENT)
+            percent = max(percent, RAISED_PERCENT)
         await asyncio.sleep(min(_PAUSE_S_MAX, worked_us / 1e6 * (100 - percent) / percent))
         self._slice_began_us = self._steady_us()
 

@@ -51,7 +51,7 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.log import StreamSlice, progress_key
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
 
-STEP_BYTES = 128 << 10
+STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
 _RECORDS_AT_ONCE = 32
 _SLICES_AT_ONCE = 256
@@ -195,7 +195,7 @@ class Scavenge:
         indexes: set[int] = set()
         examined, is_last = 0, self._pruned == self._bound
         while not is_last:
-            for entry in store.entries(partition, self._pruned + 1, self._bound, STEP_BYTES // 4):
+            for entry in store.entries(partition, self._pruned + 1, self._bound, STEP_BYTES // 2):
                 if is_last := entry.timestamp_us > self._prune_until_us:
                     break
                 names = [mark.name for append in entry.appends for mark in append.marks]

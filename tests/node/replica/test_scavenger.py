@@ -176,7 +176,7 @@ async def test_a_replica_that_cannot_reach_a_leader_does_not_report_success(monk
         cluster.cut("n3", "n1")
         cluster.cut("n3", "n2")
         await delete(cluster)
-        assert await requested(cluster, "n3")
+        assert any(one.startswith("partition 0") for one in await requested(cluster, "n3"))
         assert secrets(cluster, "n3")
 
 
@@ -236,3 +236,16 @@ async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
                 now[0] += idle_us + 4000
                 await service._rest()
         assert pauses == pytest.approx([0.016, 0.004])
+
+
+@pytest.mark.parametrize(("needed", "lags"), [(0.05, False), (0.3, True)])
+def test_rounds_do_not_keep_growing_when_work_needs_more_than_the_share(needed, lags):
+    percent, window_us, shares = 10, 2_000_000, set()
+    for _ in range(50):
+        worked_us = int(needed * window_us)
+        took_us = worked_us * 100 // percent
+        percent = scavenger.share_to_keep_up(10, worked_us, took_us, window_us)
+        window_us = took_us + 2_000_000
+        shares.add(percent)
+        assert took_us < 60_000_000
+    assert (shares != {10}) == lags
