@@ -106,17 +106,21 @@ async def level(options: argparse.Namespace) -> None:
             live = options.size * sum(one.current_version - one.first_version + 1 for one in streams)
             written = options.size * sum(one.current_version for one in streams)
             log = disk_bytes(cluster.settings.node(node).data_dir, "*.log")
+            report = await cluster.get(node, "/v1/scavenge")
+            pending = str(report[1]["pending_deletions"]) if report else "-"
             memory = max(memory_bytes(one.pid) for one in cluster.nodes.values())
             restarts = turnover in (2, options.turnovers)
             restart = f"{await restart_s(cluster, node):.2f}" if restarts else "-"
             ratios.append(peak / max(1, live))
             sizes = [f"{size / MIB:.0f}" for size in (written, live, disk, log, peak)]
-            rows.append([str(turnover), *sizes, f"{ratios[-1]:.2f}", f"{memory / MIB:.0f}", restart])
+            rows.append(
+                [str(turnover), *sizes, f"{ratios[-1]:.2f}", pending, f"{memory / MIB:.0f}", restart]
+            )
             note(f"turnover {turnover}: {disk / MIB:.0f} MiB on disk, {live / MIB:.0f} MiB live")
         for writer in writers:
             writer.cancel()
     sizes = [f"{name} MiB" for name in ("written", "live", "disk", "of which WAL", "peak")]
-    echo_table("", ("turnover", *sizes, "peak / live", "memory MiB", "restart s"), rows)
+    echo_table("", ("turnover", *sizes, "peak / live", "pending", "memory MiB", "restart s"), rows)
     say(f"highest disk use in the second half: {max(ratios[len(ratios) // 2 :]):.2f} times the live data")
 
 

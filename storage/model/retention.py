@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, fields
+from dataclasses import dataclass, fields
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any
@@ -44,7 +44,6 @@ class RetentionPolicy:
     them. Raises `InvalidRequest`."""
 
     prefix: str
-    _: KW_ONLY
     max_age: str | timedelta | None = None
     """How long an event stays, such as `"30d"`. A `timedelta` is converted to that form."""
     max_count: int | None = None

@@ -70,9 +70,16 @@ async def page_of_a_node(directory: Path) -> str:
                 await client.read_stream(f"s-{number}")
             for number in range(8):  # one of them is coordinated by n1
                 await client._access.beat(f"group-{number}", "a member")
+            await client.group("paused").pause()
+            await client.append("s-0", [NewEvent.json("T", 0)])
+            await client.set_retention([{"prefix": "s-0", "max_count": 1}])
             url = f"http://127.0.0.1:{nodes.settings.node('n1').http_port}/metrics"
-            async with session.get(url) as answer:
-                return await answer.text()
+            async with asyncio.timeout(30):
+                while True:
+                    async with session.get(url) as answer:
+                        if 'held_events{group="paused"}' in (page := await answer.text()):
+                            return page
+                    await asyncio.sleep(0.05)
     finally:
         await nodes.stop()
 
