@@ -108,7 +108,7 @@ class Planner:
             cuts: Mapping[int, int] = {}
             if size := self._sizes.get(policy.prefix):
                 yield from size.measure(bounds)
-                if exact or _is_due(size.total, policy.size, *size.times, now_us):
+                if exact or is_excess_due(size.total, policy.size, *size.times, now_us):
                     cuts = yield from size.cuts()
             for partition in bounds if partitions is None else partitions:
                 waits_for = groups.get(partition, ()) if groups and policy.wait_for_groups else ()
@@ -162,11 +162,17 @@ class _Limits(NamedTuple):
         )
 
 
-def _is_due(amount: int, limit: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
+def is_excess_due(amount: int, limit: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
     """Whether an excess is worth a record: it is large, or the writers have paused. A pause is measured
     against the time that the events span, so that a slow, steady writer is batched too."""
     pause_us = min(max(PAUSE_MIN_US, (newest_us - oldest_us) // SLACK), DELAY_MAX_US)
     return amount > limit + limit // SLACK or (amount > limit and now_us - newest_us >= pause_us)
+
+
+def is_age_due(age_us: int, oldest_us: int, newest_us: int, now_us: int) -> bool:
+    """Whether expired events are worth a record: all have expired, or the oldest did so long ago."""
+    until_us = now_us - age_us
+    return newest_us <= until_us or oldest_us <= until_us - min(age_us // SLACK, DELAY_MAX_US)
 
 
 class _Stream:
@@ -191,13 +197,12 @@ class _Stream:
         before, is_due = first, limits.exact
         if limits.events and end - first > limits.events:
             before = end - limits.events
-            is_due |= _is_due(
+            is_due |= is_excess_due(
                 end - first, limits.events, oldest.timestamp_us, head.updated_us, limits.now_us
             )
         until_us = limits.now_us - limits.age_us
         if limits.age_us and oldest.timestamp_us <= until_us:
-            overdue_us = min(limits.age_us // SLACK, DELAY_MAX_US)
-            is_due |= head.updated_us <= until_us or oldest.timestamp_us <= until_us - overdue_us
+            is_due |= is_age_due(limits.age_us, oldest.timestamp_us, head.updated_us, limits.now_us)
             if is_due:
                 before = max(before, self._first_where(lambda piece: piece.timestamp_us > until_us, end))
         if limits.cut and (beyond := self._first_after(limits.cut, end)) > first:

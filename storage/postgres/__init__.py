@@ -8,12 +8,16 @@ Shared modules
     migrate        creates or upgrades a schema, and rejects a foreign one
     format1        migrates a schema of log format 1
     tables         writes the query tables `events`, `event_streams` and `marks`
+    deleting       applies deletions to the query tables
+    purging        removes deleted data from the files of `events`
     jsonb          decides which JSON texts are also stored as JSONB
     lookups        conditions whose cost does not depend on the planner's statistics
 
 Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share
     appending      one append as one transaction
+    scavenging     applies retention, forgets the ids of deleted events, and purges
+    retention      finds the events that exceed the retention policies
     pool           the connection pool
 
 Modules of a node's storage
@@ -27,6 +31,7 @@ Modules of a node's storage
     writer         the writing connection: the schema lock, and reconnecting
     bridge         a private event loop for asyncpg
     projection     copies committed entries to the query tables
+    log_copy       replaces the table `log` with a copy, to purge its files
     erasing        deletes the rows of dropped partitions
 
 An example to paste into ``python -m asyncio``. It appends an event and queries it with SQL::
@@ -67,8 +72,11 @@ Trade-offs
     *A tag's newest number is looked up, not stored.* One lookup in its unique index costs less than a row
     that every append would rewrite.
 
-    *Every move of a mark stays in a node's log tables*, because marks are read as of the commit index, and
-    a truncation must find the previous value.
+    *Every move of a mark stays in a node's log tables* until it is scavenged, because marks are read as of
+    the commit index, and a truncation must find the previous value.
+
+    *A deletion changes `events` at once*, unlike a log, because SQL users read that table directly. Its
+    duration therefore grows with the events that it removes.
 
     *A dropped partition's rows are deleted later*, and its log continues under a new id. The node waits for
     a drop, and deleting 60,000 entries takes half a second.

@@ -6,12 +6,16 @@ raises `LostRace`.
 
 The common append (one stream, no tag, no marks) saves a round trip. One statement takes the lock and
 writes, and the decision is made afterwards from its result. A rejection rolls the write back.
+In a schema with deletions, a trigger refuses that statement if the stream or the event id is deleted. The
+next attempt then decides first.
+
+A deletion is an append too. Its transaction also changes the rows that it concerns (`deleting`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any
 from uuid import UUID
@@ -23,16 +27,18 @@ from allsource.storage.model.append import (
     DuplicateIds,
     ExpectationFailed,
     decide,
+    deletion_in,
     result_of,
     result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
-from allsource.storage.model.deletions import INTACT, DeletionState
-from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend
+from allsource.storage.model.deletions import Deletion, DeletionState, applied
+from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import DELETIONS, tag_of
+from allsource.storage.postgres import deleting
 from allsource.storage.postgres.driver import driver
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
@@ -42,6 +48,14 @@ _APPENDED = f"""
     WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
     ORDER BY position
 """
+_HAS_DELETED_PARTS = "SELECT to_regclass('deleted_parts') IS NOT NULL"
+_DELETED = """
+    SELECT position, stream_id, first_version, event_count, uuid_send(first_id),
+           coalesce(first_tag_number, 0)
+    FROM deleted_parts WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
+    ORDER BY position
+"""
+_REOPEN = "SET LOCAL allsource.reopens = on"
 
 
 class LostRace(Exception):
@@ -58,6 +72,8 @@ class _Log:
     """The place of the oldest append that has one of the ids."""
     tags: Mapping[str, int]
     marks: Mapping[str, MarkAt]
+    records: Mapping[str, deleting.Record] = field(default_factory=dict)
+    """For the streams that are deleted, or that the append deletes from."""
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self.known
@@ -66,7 +82,7 @@ class _Log:
         return self.versions[stream], 0
 
     def deletion(self, stream: str) -> DeletionState:
-        return INTACT
+        return self.records[stream].state
 
     def tag(self, tag: str) -> tuple[int, int]:
         return self.tags[tag], 0
@@ -75,7 +91,7 @@ class _Log:
         return self.marks.get(name)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Appending:
     """A pending append. `checked` is the result of `check_append`."""
 
@@ -83,6 +99,7 @@ class Appending:
     request: AppendRequest
     checked: Sequence[CheckedEvents]
     clock_us: Callable[[], int]
+    decides_first: bool = False
 
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
@@ -90,10 +107,12 @@ class Appending:
         parts = self.request.parts
         try:
             usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
+            usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)
         except driver().UniqueViolationError as error:
+            self.decides_first = True
             raise LostRace from error
 
     async def _write_then_decide(self, connection: Any) -> AppendResult | None:
@@ -120,7 +139,8 @@ class Appending:
         )
 
     async def _decide_then_write(self, connection: Any) -> AppendResult:
-        log, position, timestamp_us = await self._look(connection)
+        command = deletion_in(self.request)
+        log, position, timestamp_us = await self._look(connection, command)
         match decide(self.request, self.checked, log):
             case DuplicateIds(place):
                 stored, content = await self._stored(connection, place.index)
@@ -132,33 +152,53 @@ class Appending:
                 raise error
             case NewAppend() as decided:
                 new = StoredAppend(self.partition, 0, position + 1, decided.append.parts)
-                await self._write(connection, new, max(self.clock_us(), timestamp_us))
+                timestamp_us = max(self.clock_us(), timestamp_us)
+                if command is not None:
+                    await self._delete(connection, command, log, timestamp_us)
+                elif log.records:
+                    await connection.execute(_REOPEN)
+                await self._write(connection, decided, new.first_position, timestamp_us)
                 return result_of(new, duplicate=False)
 
-    async def _look(self, connection: Any) -> tuple[_Log, int, int]:
+    async def _delete(self, connection: Any, command: Deletion, log: _Log, timestamp_us: int) -> None:
+        before = log.records[command.stream]
+        after = applied(command, before.state, abs(log.versions[command.stream]))
+        assert isinstance(after, DeletionState), "`decide` accepted the command"
+        change = deleting.Change(self.partition, command.stream, before, after)
+        await deleting.remember(connection, change, timestamp_us)
+        await deleting.apply(connection, [change])
+
+    async def _look(self, connection: Any, command: Deletion | None) -> tuple[_Log, int, int]:
         """Lock the partition, and return its state, last position and last timestamp."""
-        streams = [part.stream for part in self.request.parts]
+        streams = [part.stream for part in self.request.parts] + ([command.stream] if command else [])
         ids = [UUID(bytes=part.first_id) for part in self.checked]
         tags = list({tag for stream in streams if "{" in stream and (tag := tag_of(stream))})
         names = [mark.name for mark in self.request.marks]
         position, timestamp_us, versions, known, numbers, *marks = await connection.fetchrow(
             _LOOK, self.partition, streams, ids, tags, names
         )
+        heads = dict(zip(streams, versions, strict=True))
+        asked = [command.stream] if command else [name for name, version in heads.items() if version < 0]
+        records = await deleting.records(connection, [(self.partition, s) for s in asked]) if asked else []
         log = _Log(
-            dict(zip(streams, versions, strict=True)),
+            heads,
             None if known is None else Place(known, 0),
             dict(zip(tags, numbers, strict=True)) if tags else {},
             _marks(names, *marks) if names else {},
+            dict(zip(asked, records, strict=True)),
         )
         return log, position, timestamp_us
 
-    async def _write(self, connection: Any, new: StoredAppend, timestamp_us: int) -> None:
-        recording, parts = Recording(), self.request.parts
+    async def _write(self, connection: Any, new: NewAppend, position: int, timestamp_us: int) -> None:
+        recording, parts, data = Recording(), self.request.parts, iter(new.data)
         recording.add(
             self.partition,
-            zip(new.parts, [part.chunks for part in parts], strict=True),
-            self.request.marks,
-            new.first_position,
+            [
+                (part, [Chunk(head.count, head.raw_size, head.codec, next(data)) for head in part.chunks])
+                for part in new.append.parts
+            ],
+            new.append.marks,
+            position,
             timestamp_us,
             expected=[part.expected if part.expected >= 0 else None for part in parts],
         )
@@ -170,16 +210,36 @@ class Appending:
         """The append at this position, and its content. A long one is cut off after more events than this
         request or a batch handler's append has. An append of marks alone has no content."""
         count = sum(part.count for part in self.checked)
-        runs: list[list[Event]] = []
-        if count:
-            rows = await connection.fetch(_APPENDED, self.partition, position, max(count, STREAMS_MAX))
-            runs = [list(run) for _, run in groupby(events_of(rows), lambda event: event.stream)]
-        parts = [
-            Part(run[0].stream, run[0].version, len(run), run[0].id, run[0].tag_number, (), ())
-            for run in runs
-        ]
-        content = [pack_events(run, compress=False) for run in runs]
+        arguments = (self.partition, position, max(count, STREAMS_MAX))
+        events = events_of(await connection.fetch(_APPENDED, *arguments)) if count else []
+        deleted = []
+        if len(events) != count and await connection.fetchval(_HAS_DELETED_PARTS):
+            deleted = await connection.fetch(_DELETED, *arguments)
+        parts, content = _parts(position, events, deleted)
         return StoredAppend(self.partition, 0, position, tuple(parts)), content
+
+
+def _parts(
+    position: int, events: Sequence[Event], deleted: Sequence[Any]
+) -> tuple[list[Part], list[tuple[Chunk, ...]]]:
+    """The parts of the append at a position, and their chunks. A part whose first event is deleted is
+    hollow, and a filler stands for what is forgotten."""
+    found: list[tuple[int, Part, tuple[Chunk, ...]]] = []
+    for at, stream, version, count, first_id, number in deleted:
+        found.append((at, Part(stream, version, count, first_id, number, (), ()), ()))
+    hollow = {at + offset for at, part, _ in found for offset in range(part.count)}
+    kept = [event for event in events if event.position not in hollow]
+    for _, some in groupby(kept, lambda event: (event.stream, event.position - event.version)):
+        run = list(some)
+        part = Part(run[0].stream, run[0].version, len(run), run[0].id, run[0].tag_number, (), ())
+        found.append((run[0].position, part, pack_events(run, compress=False)))
+    parts: list[Part] = []
+    content: list[tuple[Chunk, ...]] = []
+    for at, part, chunks in sorted(found, key=lambda one: one[0]):
+        parts += [filler(at - position), part] if at > position else [part]
+        content += [(), chunks] if at > position else [chunks]
+        position = at + part.count
+    return parts, content
 
 
 def _marks(

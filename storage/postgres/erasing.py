@@ -75,6 +75,12 @@ class Erasing:
             except all_errors():
                 self.erase(log_id)
                 await asyncio.sleep(RETRY_AFTER_S)
+            finally:
+                self._over.task_done()
+
+    async def finished(self) -> None:
+        """Return when no dropped log is left."""
+        await self._over.join()
 
     async def _delete(self, log_id: int) -> None:
         connection = await self._connect()

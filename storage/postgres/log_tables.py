@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from allsource.storage.model.entry import (
     CONFIG,
+    FORMAT,
     FORMAT_WITH_DELETIONS,
     GAP,
     Configuration,
@@ -51,7 +52,7 @@ _TERMS = f"""
     SELECT log_index, term, CASE WHEN kind = {GAP} THEN record END FROM log
     WHERE partition_id = $1 AND opens_term ORDER BY 1
 """
-RAISE_FORMAT = f"UPDATE store SET log_format = {FORMAT_WITH_DELETIONS}"
+RAISE_FORMAT = f"UPDATE store SET log_format = {FORMAT_WITH_DELETIONS} WHERE log_format = {FORMAT}"
 """Makes older releases refuse the schema."""
 _REMOVE_META = "DELETE FROM meta WHERE name = ANY ($1::text[])"
 _REMOVE_ENTRIES = """

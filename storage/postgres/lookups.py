@@ -29,7 +29,8 @@ def last_until(key: str, number: str, moment: str) -> str:
     """A subquery for the highest `number` (a position or a version) of the events that match `key` and
     whose timestamp matches `moment`, such as `<= $2`; 0 if there is none.
 
-    Timestamps never decrease within a partition, so it is a binary search.
+    Timestamps never decrease within a partition, so it is a binary search. A deleted number has the time of
+    the next event.
     """
     return f"""(
         WITH RECURSIVE search (low, high) AS (

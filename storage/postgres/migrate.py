@@ -7,7 +7,10 @@ transaction (`format1`).
 
 A release refuses a schema with a migration that it does not know. `revision.sql` therefore holds the
 changes that only make version `REVISED_VERSION` faster. It is optional, and is recorded under a negative
-number, which older releases ignore. The next migration must include it.
+number, which older releases ignore.
+
+For the same reason, migration `DELETION_VERSION` waits for the schema's first deletion (`allow_deletions`).
+It applies the revision first if that is missing.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, For
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1
 from allsource.storage.postgres.driver import Target, driver, quoted
+from allsource.storage.postgres.log_tables import RAISE_FORMAT
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14
@@ -32,6 +36,7 @@ LOCK_TIMEOUT_S = 10.0
 REVISED_VERSION = 5
 REVISION = 1
 """Raise it with every change of `revision.sql`."""
+DELETION_VERSION = 6
 
 _log = logging.getLogger("allsource.migration")
 
@@ -54,6 +59,8 @@ _SCHEMA = """
            (SELECT min(relname::text) FROM pg_class WHERE relnamespace = n.oid) AS relation
     FROM pg_namespace n WHERE nspname = $1
 """
+_VERSION = "SELECT coalesce(max(version), 0) FROM allsource_migrations"
+_IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'events'::regclass"
 _HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
@@ -109,17 +116,21 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
     async with connection.transaction():
         await connection.execute(_LOCK, target.schema)
         await _make_schema(connection, target)
-        if await _log_format(connection, target) == 1:
+        log_format = await _log_format(connection, target)
+        if log_format == 1:
             owner = await connection.fetchrow("SELECT kind, partitions, cluster_id, node_id FROM store")
             _check_owner(owner, target, wanted)
             if wanted.kind == NODE:
                 await take_schema(connection, target, lock_timeout_s)
             progress = await format1.alter_schema(connection, target.shown)
-        await _migrate(connection, wanted.partitions)
+        await connection.execute(f"SET LOCAL allsource.partitions = {wanted.partitions:d}")
+        await _migrate(connection, DELETION_VERSION - 1)
         if progress is not None:
             await format1.convert_data(connection, progress, is_node=wanted.kind == NODE)
         identity = await _owner(connection, target, wanted)
         await _revise(connection, target)
+        if log_format == FORMAT_WITH_DELETIONS:
+            await update_views(connection, target)
     if progress is not None:
         progress.finish()
     return identity
@@ -150,7 +161,7 @@ async def schema_version(connection: Any) -> int:
     """The newest migration that was applied; 0 if none was."""
     if await connection.fetchval("SELECT to_regclass('allsource_migrations')") is None:
         return 0
-    return int(await connection.fetchval("SELECT coalesce(max(version), 0) FROM allsource_migrations"))
+    return int(await connection.fetchval(_VERSION))
 
 
 async def _check_server(connection: Any, target: Target) -> None:
@@ -223,12 +234,60 @@ async def _log_format(connection: Any, target: Target) -> int:
     return found
 
 
-async def _migrate(connection: Any, partitions: int) -> None:
+async def allow_deletions(connection: Any, target: Target) -> None:
+    """Apply migration `DELETION_VERSION` in the open transaction, before it takes any other lock. Older
+    releases refuse the schema once it commits."""
+    if await connection.fetchval(_VERSION) >= DELETION_VERSION:
+        return
+    await connection.execute(_LOCK, target.schema)
+    if await connection.fetchval(_VERSION) >= DELETION_VERSION:
+        return
+    if not await connection.fetchval(_IS_OWNER):
+        raise StorageFault(
+            f"{target.shown}: the first deletion migrates the schema, which only the owner of its tables"
+            " can do; nothing was removed. Delete once as that role"
+        )
+    # Appends wait for this lock, and this transaction must not keep them waiting for a long query.
+    await connection.execute("SET LOCAL lock_timeout = '2s'; LOCK TABLE partitions IN EXCLUSIVE MODE")
+    if await connection.fetchval("SELECT min(version) FROM allsource_migrations") > -REVISION:
+        await _apply_revision(connection)
+    await _migrate(connection, DELETION_VERSION)
+    await connection.execute(RAISE_FORMAT)
+
+
+async def update_views(connection: Any, target: Target) -> bool:
+    """`allow_deletions` for a node, whose log and rows do not need it. Returns whether it succeeded."""
+    try:
+        async with connection.transaction():
+            await allow_deletions(connection, target)
+    except _postponing(StorageFault) as error:
+        _log.warning(
+            "the views of %s count deleted events as missing until the owner of its tables can migrate"
+            " it (%s)",
+            target.shown,
+            "this role is not the owner" if isinstance(error, StorageFault) else error,
+        )
+        return False
+    return True
+
+
+def _postponing(*more: type[Exception]) -> tuple[type[Exception], ...]:
+    """The errors that postpone an optional change."""
+    asyncpg = driver()
+    return (
+        asyncpg.InsufficientPrivilegeError,
+        asyncpg.ReadOnlySQLTransactionError,
+        asyncpg.LockNotAvailableError,
+        asyncpg.DeadlockDetectedError,
+        *more,
+    )
+
+
+async def _migrate(connection: Any, last: int) -> None:
     applied = await schema_version(connection)
-    await connection.execute(f"SET LOCAL allsource.partitions = {partitions:d}")
     if applied == 0:
         await connection.execute(_TABLE)
-    for migration in migrations()[applied:]:
+    for migration in migrations()[applied:last]:
         await connection.execute(migration.sql)
         await connection.execute(
             "INSERT INTO allsource_migrations (version, name) VALUES ($1, $2)",
@@ -244,24 +303,22 @@ async def _revise(connection: Any, target: Target) -> None:
     )
     if highest != REVISED_VERSION or lowest <= -REVISION:
         return
-    asyncpg = driver()
-    script = resources.files("allsource.storage.postgres") / "revision.sql"
     try:
         async with connection.transaction():  # a savepoint
             await connection.execute("SET LOCAL lock_timeout = '1s'")
-            await connection.execute(script.read_text(encoding="utf-8"))
-            await connection.execute("INSERT INTO allsource_migrations VALUES ($1, 'revision')", -REVISION)
-    except (
-        asyncpg.InsufficientPrivilegeError,
-        asyncpg.ReadOnlySQLTransactionError,
-        asyncpg.LockNotAvailableError,
-        asyncpg.DeadlockDetectedError,
-    ) as error:
+            await _apply_revision(connection)
+    except _postponing() as error:
         _log.warning(
             "%s works, but keeps slower lookups until the owner of its tables opens it (%s)",
             target.shown,
             error,
         )
+
+
+async def _apply_revision(connection: Any) -> None:
+    script = resources.files("allsource.storage.postgres") / "revision.sql"
+    await connection.execute(script.read_text(encoding="utf-8"))
+    await connection.execute("INSERT INTO allsource_migrations VALUES ($1, 'revision')", -REVISION)
 
 
 async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identity:

@@ -17,9 +17,10 @@ This module is pure. `storage` defines which thread may change which layer.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
@@ -186,6 +187,16 @@ class Overlay:
         for share, bound in self._shares:
             if index < bound and (entry := share.replacement(index)) is not None:
                 return entry
+        return None
+
+    def index_of_position(self, position: int) -> int | None:
+        """The index of the entry that holds a position, None if only the database can know."""
+        for share, bound in self._shares:
+            at = bisect_right(share.rewritten, position, key=lambda one: one.entry.first_position)
+            rewritten = [one.entry for one in share.rewritten[at - 1 : at]]
+            for entry in chain(rewritten, reversed(share.entries)):
+                if entry.index < bound and entry.first_position <= position < entry.next_position:
+                    return entry.index
         return None
 
     def is_removed(self, index: Index, row: IndexRow) -> bool:

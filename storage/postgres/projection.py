@@ -8,6 +8,9 @@ change or a lost server, is only counted and retried on a new connection.
 No event stops the copy. If the server rejects a transaction because of a JSONB value, for example in an
 index that a user added, the rows are stored with NULL in place of exactly the values that it rejects.
 
+A deletion record takes effect in the transaction that copies it, and replaces the stream's earlier record
+(`deleting`). The log may already be scavenged: its holes then belong to deletions that follow later.
+
 A commit index decreases only to 0, when the partition is dropped (`Storage.drop`). A copy beyond the commit
 index thus belongs to a dropped log, and is removed and rebuilt. If the new log has already grown past the
 copy, copying simply continues, because committed entries are the same in every replica.
@@ -18,12 +21,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from math import inf
 from typing import Any
 
+from allsource.storage.model.deletions import record_in
 from allsource.storage.model.entry import Entry, decode_entry
-from allsource.storage.model.errors import Corrupt
-from allsource.storage.postgres import log_tables
-from allsource.storage.postgres.driver import all_errors, driver
+from allsource.storage.model.errors import Corrupt, Overloaded
+from allsource.storage.model.partition import DELETIONS
+from allsource.storage.postgres import deleting, log_tables, purging
+from allsource.storage.postgres.driver import Target, all_errors, driver
+from allsource.storage.postgres.migrate import update_views
 from allsource.storage.postgres.tables import Recording
 
 EVENTS_MAX = 1000
@@ -31,6 +38,8 @@ EVENTS_MAX = 1000
 BYTES_MAX = 4 << 20
 """The approximate size of the events of a transaction and of a statement, uncompressed."""
 RETRY_AFTER_S = 0.5
+MIGRATE_EVERY_S = 60.0
+"""How often deletions try to update the views while that fails."""
 _REMOVE = (
     "DELETE FROM events WHERE partition_id = ANY ($1::integer[])",
     "DELETE FROM event_streams WHERE partition_id = ANY ($1::integer[])",
@@ -53,6 +62,9 @@ _REJECTED = (
     " check the indexes and constraints that you added"
 )
 
+_Deletions = dict[tuple[int, str], list[deleting.Record]]
+"""The deletion records of each partition and stream, oldest first."""
+
 _log = logging.getLogger("allsource.storage")
 
 
@@ -60,8 +72,12 @@ class Projection:
     """The copying task. It runs on the private loop (`bridge`); any thread can read `lag` and
     `failures`."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Any]], log_ids: Mapping[int, int]) -> None:
+    def __init__(
+        self, target: Target, connect: Callable[[], Awaitable[Any]], log_ids: Mapping[int, int]
+    ) -> None:
         """`log_ids` holds the current log id of each partition (`erasing`)."""
+        self._target = target
+        self._migrate_at = 0.0
         self._connect = connect
         self._log_ids = log_ids
         self._connection: Any = None
@@ -87,6 +103,26 @@ class Projection:
     async def caught_up(self) -> None:
         """Return when everything that was committed is copied, or when that just failed."""
         await self._idle.wait()
+
+    async def follow_commits(self) -> None:
+        """Return when everything that is committed now is copied. Raises `Overloaded` if the copy makes no
+        progress."""
+        loop, wanted = asyncio.get_running_loop(), dict(self._commits)
+        least, deadline = None, 0.0
+        while True:
+            done, commits = self._done, self._commits
+            left = sum(max(0, min(index, commits[p]) - done.get(p, 0)) for p, index in wanted.items())
+            left += sum(index > commits.get(p, index) for p, index in done.items())  # it was dropped
+            if not left and self._connection is not None and done:
+                return
+            if least is None or left < least:
+                least, deadline = left, loop.time() + purging.PATIENCE_S
+            if loop.time() > deadline:
+                raise Overloaded(
+                    f"{self._target.shown}: the copy to the table `events` is stuck, so that table may"
+                    " still hold deleted events"
+                )
+            await asyncio.sleep(purging.POLL_S)
 
     async def run(self) -> None:
         """Copy until cancelled."""
@@ -120,6 +156,10 @@ class Projection:
         entries = await self._next_entries()
         if not entries:
             return False
+        now = asyncio.get_running_loop().time()
+        if now >= self._migrate_at and any(entry.needs_deletions for entry in entries):
+            is_done = await update_views(self._connection, self._target)
+            self._migrate_at = inf if is_done else now + MIGRATE_EVERY_S
         if await _rejection(self._write(entries, jsonb_apart=False)):
             await self._write(entries, jsonb_apart=True)
         self._done.update({entry.partition: entry.index for entry in entries})
@@ -127,9 +167,13 @@ class Projection:
 
     async def _write(self, entries: Sequence[Entry], *, jsonb_apart: bool) -> None:
         """Copy entries in one transaction. `jsonb_apart` stores each JSONB value in a statement of its own,
-        and omits those that the server rejects."""
+        and omits those that the server rejects. It also makes way for ids that are used again."""
+        deletions = _deletions(entries)
         async with self._connection.transaction():
+            before = await deleting.records(self._connection, list(deletions)) if deletions else []
             for recording in _recordings(entries):
+                if jsonb_apart:  # the leader accepts an id again only after it has forgotten a deletion
+                    await deleting.delete_first_ids(self._connection, list(recording.first_ids))
                 values = recording.take_jsonb() if jsonb_apart else []
                 moved = await self._connection.fetchval(recording.statement, *recording.arguments())
                 if moved != recording.moved_count:
@@ -141,6 +185,17 @@ class Projection:
                         _log.warning(
                             _REJECTED, "payload" if is_data else "metadata", position, partition, state
                         )
+            await self._delete(deletions, before)
+
+    async def _delete(self, deletions: _Deletions, before: Sequence[deleting.Record]) -> None:
+        changes, superseded = [], []
+        for ((partition, stream), records), old in zip(deletions.items(), before, strict=True):
+            changes.append(deleting.Change(partition, stream, old, records[-1].state))
+            superseded += [
+                (partition, record.position) for record in (old, *records[:-1]) if record.position
+            ]
+        await deleting.apply(self._connection, changes)
+        await deleting.delete_at(self._connection, superseded)
 
     async def _set_jsonb(self, partition: int, position: int, is_data: bool) -> None:
         async with self._connection.transaction():  # a savepoint
@@ -168,11 +223,13 @@ class Projection:
             if not rows:
                 raise Corrupt(f"partition {partition} has no entry {first}, which is committed")
             for index, record in rows:
+                if index > commit:  # a gap, whose end the stored commit index soon reaches
+                    break
                 entry = decode_entry(record, whole=False)
                 if (entry.partition, entry.index) != (partition, index):
                     raise Corrupt(f"partition {partition} has another entry in place of entry {index}")
                 entries.append(entry)
-                events += entry.count
+                events += entry.count if entry.appends else 0
                 size += sum([chunk.raw_size for part in entry.parts for chunk in part.chunks])
                 if events >= EVENTS_MAX or size >= BYTES_MAX:
                     return entries
@@ -196,6 +253,17 @@ async def _rejection(write: Awaitable[None]) -> str | None:
     return None
 
 
+def _deletions(entries: Sequence[Entry]) -> _Deletions:
+    found: _Deletions = {}
+    for entry in entries:
+        for placed in entry.placed() if entry.needs_deletions else ():
+            if placed.part.chunks and placed.part.stream.startswith(DELETIONS):
+                command, state = record_in(entry.chunks(placed)[0])
+                record = deleting.Record(placed.first_position, state)
+                found.setdefault((entry.partition, command.stream), []).append(record)
+    return found
+
+
 def _recordings(entries: Sequence[Entry]) -> Iterator[Recording]:
     """The statements that copy these entries. One entry can need several: compressed, it can hold more than
     the 1 GB that a statement can carry."""
@@ -204,12 +272,12 @@ def _recordings(entries: Sequence[Entry]) -> Iterator[Recording]:
         partition, timestamp_us, position = entry.partition, entry.timestamp_us, entry.first_position
         placed = iter(entry.placed())
         for append in entry.appends:
-            if recording.size >= BYTES_MAX:
+            parts, ids = append.parts, recording.first_ids
+            if recording.size >= BYTES_MAX or any((partition, part.first_id) in ids for part in parts):
                 yield recording
                 recording = Recording()
-            parts = append.parts
             content = [(part, entry.chunks(place)) for part, place in zip(parts, placed, strict=False)]
             recording.add(partition, content, append.marks, position, timestamp_us)
             position += sum([part.count for part in parts])
-        recording.end(partition, position - 1, timestamp_us, entry.index)
+        recording.end(partition, entry.next_position - 1, timestamp_us, entry.index)
     yield recording

@@ -22,31 +22,39 @@ append that has not begun, is retried once on another connection if its own was 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from allsource.config.schema import Limits
 from allsource.storage.embedded.queries import PartitionRead, StreamRead, StreamsRead, TagRead
+from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.append import AppendRequest, check_append, deletion_request
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded
-from allsource.storage.model.events import Event
+from allsource.storage.model.deletions import truncation
+from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
+from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import PARTITION_COUNT, EntityId
+from allsource.storage.model.partition import DELETIONS, OWN, PARTITION_COUNT, EntityId, partition_of
+from allsource.storage.model.subscriptions import Track
 from allsource.storage.model.times import as_datetime, as_microseconds
+from allsource.storage.postgres import deleting
 from allsource.storage.postgres.appending import Appending, LostRace
+from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, TAG_MARKS, state_in
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
-from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
+from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, allow_deletions, prepare
 from allsource.storage.postgres.pool import Pool
+from allsource.storage.postgres.scavenging import IS_NEEDED, Scavenging
 from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
 from allsource.storage.postgres.target import SCHEMA, parse_target
+
+T = TypeVar("T")
 
 TRIES = 5
 RETRY_AFTER_S = 0.01
@@ -55,12 +63,20 @@ MERGED_TYPES_MAX = 16
 """A read of up to this many event types merges a page of each type, instead of filtering the partition."""
 
 # `lookups` explains the form of the statements.
-_INFO = "stream_id, partition_id, current_version, created_at, updated_at"
-_STREAM = "FROM event_streams WHERE stream_id BETWEEN $1 AND $1 AND current_version > 0 ORDER BY stream_id"
+_INFO = "stream_id, partition_id, current_version, created_at, updated_at, state"
+_STREAM = (
+    f"FROM {STREAM_STATES} WHERE stream_id BETWEEN $1 AND $1 AND current_version > 0 ORDER BY stream_id"
+)
 _GAPLESS = f"""
-    SELECT (SELECT count(*) = current_version AND max(version) = current_version
-            FROM (SELECT version FROM events WHERE stream_id = $1 ORDER BY version) AS found)
-    {_STREAM}
+    SELECT current_version, state, found.* FROM (SELECT * {_STREAM}) AS stream, LATERAL (
+        SELECT count(*), min(version), max(version)
+        FROM (SELECT version FROM events WHERE stream_id = $1 ORDER BY version) AS versions) AS found
+"""
+_NO_RECORD = f"NOT starts_with(stream_id, '{DELETIONS}')"
+_LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
+_LAST_NUMBER = f"""
+    SELECT greatest((SELECT tag_number FROM events WHERE tag = $2 ORDER BY tag_number DESC LIMIT 1),
+                    (SELECT position FROM marks WHERE partition_id = $1 AND name = '{TAG_MARKS}' || $2), 0)
 """
 
 
@@ -81,13 +97,15 @@ class PostgresEventStreamRepository(EventStreamRepository):
         durability: str = "fsync",
         limits: Limits | None = None,
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
+        deduplication_window_s: float = DEDUPLICATION_WINDOW_S,
     ) -> None:
         """`url` is `postgresql://user:password@host/database`; its `?schema=` overrides `schema`.
 
         `pool_size` is the maximum number of connections. With `durability="os"`, an append returns before
-        the server has synced it.
+        the server has synced it. A retried append is recognized for at least `deduplication_window_s` after
+        its events were deleted.
         """
-        super().__init__(limits=limits, clock_us=clock_us)
+        super().__init__(limits=limits, clock_us=clock_us, deduplication_window_s=deduplication_window_s)
         self.target = parse_target(url, schema)
         self._pool = Pool(
             self.target,
@@ -96,17 +114,28 @@ class PostgresEventStreamRepository(EventStreamRepository):
             statement_timeout_s=statement_timeout_s,
             durability=durability,
         )
+        self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
-        owner = SchemaOwner(REPOSITORY, PARTITION_COUNT)
-        await self._pool.open(lambda connection: prepare(connection, self.target, owner))
+        is_needed = False
+
+        async def open_schema(connection: Any) -> None:
+            nonlocal is_needed
+            await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
+            is_needed = await connection.fetchval(IS_NEEDED)
+
+        await self._pool.open(open_schema)
+        self._scavenger.open(is_needed=is_needed)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._pool.close()
+        try:
+            await self._scavenger.close()
+        finally:
+            await self._pool.close()
 
     @property
     def partition_count(self) -> int:
@@ -117,12 +146,22 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        """Run the append in a transaction, with retries. The module docstring lists the outcomes."""
         appending = Appending(partition, request, checked, self._clock_us)
+        if not (request.parts and request.parts[0].stream.startswith(DELETIONS)):
+            return await self._transact(appending.run)
+
+        async def delete(connection: Any) -> AppendResult:
+            await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
+            return await appending.run(connection)
+
+        return await self._transact(delete)
+
+    async def _transact(self, work: Callable[[Any], Awaitable[T]]) -> T:
+        """Run an append in a transaction, with retries. The module docstring lists the outcomes."""
         wait = RETRY_AFTER_S
         for left in reversed(range(TRIES)):
             try:
-                return await self._pool.transaction(appending.run)
+                return await self._pool.transaction(work)
             except LostRace as error:
                 if left == 0:
                     raise Overloaded(
@@ -136,7 +175,43 @@ class PostgresEventStreamRepository(EventStreamRepository):
             wait *= 2
         raise AssertionError("the last attempt returns or raises")
 
+    # -- scavenging
+
+    async def _scavenge(self, run: Run) -> ScavengeResult:
+        return await self._scavenging.run(run)
+
+    async def _expire(self, stream: str, before: int) -> int:
+        """Truncate a stream, unless another process has. Returns how many events that deleted."""
+        partition = partition_of(stream, PARTITION_COUNT)
+        request = deletion_request(truncation(stream, before), new_event_id(), PARTITION_COUNT)
+        appending = Appending(partition, request, check_append(request, Limits()), self._clock_us)
+
+        async def truncate(connection: Any) -> int:
+            await allow_deletions(connection, self.target)
+            await connection.execute(f"{_LAST_POSITION} FOR NO KEY UPDATE", partition)
+            (record,) = await deleting.records(connection, [(partition, stream)])
+            count = max(0, before - record.state.first_version)
+            if count:
+                await appending.run(connection)
+            return count
+
+        count = await self._transact(truncate)
+        self._news.tell()
+        return count
+
     # -- reading
+
+    async def _newest(self, track: Track) -> int:
+        kind, partition, name = track
+        if kind == "stream":
+            rows = await self._pool.fetch(f"SELECT current_version, state {_STREAM}", name)
+            if rows and state_in(rows[0][1]).forever:
+                raise StreamDeleted(name)
+        elif kind == "tag":
+            rows = await self._pool.fetch(_LAST_NUMBER, partition, name)
+        else:
+            rows = await self._pool.fetch(_LAST_POSITION, partition)
+        return int(rows[0][0]) if rows else 0
 
     async def _read_stream(self, wanted: StreamRead) -> list[Event]:
         """Raises `NotFound`, `Unavailable` or `Overloaded`."""
@@ -157,6 +232,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """Read a partition, filtering in the database."""
         where = _Where()
         where.add("partition_id = {}", wanted.partition)
+        if not wanted.records:
+            where.require(_NO_RECORD)
         where.begin("position", wanted.start, backward=wanted.backward)
         where.period("position", wanted.since_us, wanted.until_us)
         order = _order(wanted.backward)
@@ -209,16 +286,24 @@ class PostgresEventStreamRepository(EventStreamRepository):
         rows = await self._pool.fetch(f"SELECT {_INFO} {_STREAM}", stream)
         if not rows:
             raise NotFound(f"there is no stream {stream!r}", stream=stream)
+        state_in(rows[0]["state"]).check_readable(stream, rows[0]["current_version"])
         return _info(rows[0])
 
     async def verify_gapless(self, entity_id: str) -> bool:
         """Counts the stream's rows, like the SQL function `verify_stream_gapless`; raises `NotFound`."""
         stream = (await self.get_stream_info(entity_id)).stream
         rows = await self._pool.fetch(_GAPLESS, stream)
-        return bool(rows and rows[0][0])
+        if not rows:
+            return False
+        version, state, *found = rows[0]
+        first = state_in(state).first_version
+        wanted = [version - first + 1, first, version] if first <= version else [0, None, None]
+        return bool(found == wanted)
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
-        where, order = _Where("current_version > 0"), "stream_id"
+        where, order = _Where(IS_LIVE), "stream_id"
+        if wanted.prefix[:1] != OWN:
+            where.require(_NO_RECORD)
         if wanted.partition is not None:
             where.add("partition_id = ANY (ARRAY[{}::integer])", wanted.partition)
             order = "partition_id, stream_id"
@@ -226,16 +311,17 @@ class PostgresEventStreamRepository(EventStreamRepository):
         where.add("stream_id >= {}", wanted.prefix)
         where.add("stream_id <= {}", prefix_end(wanted.prefix))
         rows = await self._pool.fetch(
-            f"SELECT {_INFO} FROM event_streams {where} ORDER BY {order} {where.limit(wanted.most)}",
+            f"SELECT {_INFO} FROM {STREAM_STATES} {where} ORDER BY {order} {where.limit(wanted.most)}",
             *where.arguments,
         )
         return [_info(row) for row in rows]
 
     async def count_streams(self) -> int:
         """How many streams there are."""
-        return int(
-            (await self._pool.fetch("SELECT count(*) FROM event_streams WHERE current_version > 0"))[0][0]
+        rows = await self._pool.fetch(
+            f"SELECT count(*) FROM {STREAM_STATES} WHERE {IS_LIVE} AND {_NO_RECORD}"
         )
+        return int(rows[0][0])
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
         """The partition's row of the view `partition_stats`."""
@@ -255,8 +341,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
 
 def _info(row: Any) -> StreamInfo:
-    stream, partition, version, created_at, updated_at = row
-    return StreamInfo(stream, partition, version, as_microseconds(created_at), as_microseconds(updated_at))
+    stream, partition, version, created_at, updated_at, state = row
+    info = StreamInfo(stream, partition, version, as_microseconds(created_at), as_microseconds(updated_at))
+    return info if state is None else state_in(state).described(info)
 
 
 class _Where:
@@ -270,6 +357,10 @@ class _Where:
         """Add an argument, and return its placeholder."""
         self.arguments.append(argument)
         return f"${len(self.arguments)}"
+
+    def require(self, condition: str) -> None:
+        """Add a condition without an argument."""
+        self._conditions.append(condition)
 
     def add(self, condition: str, argument: Any) -> None:
         """Add a condition, in which `{}` is the placeholder for `argument`."""

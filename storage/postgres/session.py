@@ -24,6 +24,7 @@ from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.partition import DELETION_MARKS
+from allsource.storage.postgres import purging
 from allsource.storage.postgres.bridge import Bridge
 from allsource.storage.postgres.driver import connect, watched
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
@@ -35,6 +36,7 @@ from allsource.storage.postgres.failures import (
     is_transient,
 )
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
+from allsource.storage.postgres.log_copy import LogCopy
 from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S as LOCK_TIMEOUT_S
 from allsource.storage.postgres.migrate import SchemaOwner
 from allsource.storage.postgres.overlay import Layer
@@ -121,7 +123,8 @@ class Session:
             await connection.fetchval("SELECT log_format FROM store") == FORMAT_WITH_DELETIONS
         )
         self._log_ids = await read_log_ids(connection, partitions + 1)
-        self.projection = Projection(self._connect, self._log_ids)
+        self.projection = Projection(self.target, self._connect, self._log_ids)
+        self._log_copy = LogCopy(self._log_ids)
         self.projection.advance(dict(commits))
         self._erasing = Erasing(self._connect)
         await self._erasing.find(connection, self._log_ids)
@@ -251,6 +254,10 @@ class Session:
         self._call(self._flush(layer))
 
     async def _flush(self, layer: Layer) -> None:
+        with self._log_copy.syncing(layer):
+            await self._store(layer)
+
+    async def _store(self, layer: Layer) -> None:
         loop = asyncio.get_running_loop()
         tries, deadline = 0, loop.time() + FULL_TIMEOUT_S
         begun = {p: self._log_ids[p] + STRIDE for p, share in layer.partitions.items() if share.drops}
@@ -296,6 +303,32 @@ class Session:
             raise Unavailable(f"gave up waiting for the server: {why}") from None
         finally:
             self._flush_limit = None
+
+    # -- purging
+
+    def purge_log(self) -> None:
+        """Remove from the files of `log` what the syncs so far have removed from its rows."""
+        self._call(self._purge(self._purge_log))
+
+    def purge_events(self) -> None:
+        """The same for `events`, once it has followed the commit indexes."""
+        self._call(self._purge(self._purge_events))
+
+    async def _purge_events(self, connection: Any) -> None:
+        await self.projection.follow_commits()
+        await purging.purge_events(connection, self.target)
+
+    async def _purge_log(self, connection: Any) -> None:
+        await self._erasing.finished()
+        await self._log_copy.replace(connection)
+
+    async def _purge(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
+        connection = await self._connect()
+        try:
+            await purging.check_may_purge(connection, self.target)
+            await work(connection)
+        finally:
+            connection.terminate()
 
     # -- closing
 

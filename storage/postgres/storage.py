@@ -114,6 +114,9 @@ class PostgresStorage:
         self.partition_count = partition_count
         self.identity = session.identity
         self.has_deletions = session.has_deletions
+        self._removals = int(self.has_deletions)
+        """Counts the calls that removed data. An earlier process may have left some in the files."""
+        self._log_purged = self._events_purged = 0
         self._fault: StorageFault | None = None
         self._lock = threading.Lock()
         self._flushing = threading.Lock()
@@ -176,6 +179,8 @@ class PostgresStorage:
                 self._allow_deletions()
             layer.meta.update(meta)
             self._meta.update(meta)
+        if entries:
+            self._removals += 1
         if layer.rewritten_size > REWRITTEN_BYTES_MAX:
             self.sync()
 
@@ -248,7 +253,22 @@ class PostgresStorage:
                 self._meta[progress_key(partition)] = None
             self._layers[0].meta.update(meta or {})
             self._meta.update(meta or {})
+        self._removals += 1
         self.sync()
+
+    def purge(self, *, complete: bool = True) -> None:
+        removals = self._removals
+        try:
+            self.sync()  # autovacuum then makes the space reusable
+            if complete and self._log_purged < removals:
+                self._session.purge_log()
+                self._log_purged = removals
+            if complete and self._events_purged < removals:
+                self._session.purge_events()
+                self._events_purged = removals
+        except Unavailable:
+            self._check_open()
+            raise
 
     def sync(self) -> None:
         with self._flushing:
@@ -404,14 +424,10 @@ class PostgresStorage:
         if not 1 <= position < self._log(partition).next_position:
             return None
         overlay = self._overlay(partition)
-        for entry in reversed(overlay.entries()):
-            if entry.first_position <= position < entry.next_position:
-                index: int | None = entry.index
-                break
-        else:
+        index = overlay.index_of_position(position)
+        if index is None:
             index = self._session.ask_log(log_tables.index_of_position, partition, position, overlay.bound)
-        new = None if index is None else overlay.replacement(index)
-        return index if new is None else new.index
+        return index
 
     # -- the indexes
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from allsource.storage.model.chunks import Chunk, unpack_chunks
-from allsource.storage.model.entry import Mark, Part
+from allsource.storage.model.entry import Mark, Part, is_filler
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import tag_of
 from allsource.storage.postgres.jsonb import fits_jsonb
@@ -48,6 +48,9 @@ WITH wanted AS (
     SET current_version = excluded.current_version, watermark = excluded.current_version,
         expected_version = excluded.expected_version, updated_at = excluded.updated_at
     WHERE s.current_version = excluded.watermark
+       -- A scavenged log skips the versions of deleted events.
+       OR (s.current_version < excluded.watermark
+           AND (SELECT kind = 'node' AND log_format > 2 FROM store))
     RETURNING watermark = current_version AS existed
 ), ended AS (
     UPDATE partitions p
@@ -207,6 +210,8 @@ class Recording:
     _events: list[tuple[Any, ...]] = field(default_factory=list)
     _marks: dict[tuple[int, str], tuple[int, int, int]] = field(default_factory=dict)
     """Position, generation and the append's position."""
+    first_ids: set[tuple[int, bytes]] = field(default_factory=set)
+    """The partition and first event id of each part."""
     size: int = 0
     """The uncompressed bytes of the events."""
 
@@ -228,10 +233,15 @@ class Recording:
         *,
         expected: Sequence[int | None] | None = None,
     ) -> None:
-        """One append: its parts with their chunks, and its marks."""
+        """One append: its parts with their chunks, and its marks. A hollow part only moves its stream."""
         position = first_position
         for number, (part, chunks) in enumerate(parts):
-            self._move(part, partition, timestamp_us, expected[number] if expected else None)
+            if not is_filler(part):
+                self._move(part, partition, timestamp_us, expected[number] if expected else None)
+            if not chunks:
+                position += part.count
+                continue
+            self.first_ids.add((partition, part.first_id))
             first = len(self._events) + 1
             self._parts.append(
                 _Part(

@@ -10,16 +10,17 @@ from typing import Any
 import pytest
 
 from allsource.storage.model.answers import StreamAppend
-from allsource.storage.model.entry import Mark
+from allsource.storage.model.entry import NOOP, Mark, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES
 from allsource.storage.model.partition import partition_of_tag
+from allsource.storage.model.subscriptions import Track
 from allsource.storage.model.times import as_datetime
-from allsource.storage.postgres import log_indexes, log_tables
+from allsource.storage.postgres import deleting, log_indexes, log_tables, retention
 from allsource.storage.postgres.driver import connect, parse_target
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
-from allsource.storage.postgres.overlay import Layer
+from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 
 Operations = dict[str, Callable[[], Awaitable[Any]]]
@@ -27,6 +28,8 @@ Operations = dict[str, Callable[[], Awaitable[Any]]]
 ROWS = 12_000
 PAGES_MAX = 140
 """Enough for an append of two events. An index of `ROWS` names has more than 200 pages."""
+REMOVAL_PAGES = 60
+"""What a deletion may read in addition, because it also changes or deletes an event."""
 PARTITION = partition_of_tag("t")
 END = 1 << 62
 PAGES = """
@@ -95,7 +98,9 @@ async def too_expensive(connection: Any, operations: Operations) -> dict[str, in
         before = await connection.fetchval(PAGES)
         with suppress(NotFound, WrongExpectedVersion):
             await operation()
-        if (pages := await connection.fetchval(PAGES) - before) > PAGES_MAX:
+        if (
+            pages := await connection.fetchval(PAGES) - before
+        ) > PAGES_MAX + REMOVAL_PAGES * what.startswith(("truncate", "erase", "delete")):
             found[what] = pages
     return found
 
@@ -168,12 +173,69 @@ async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int
     await check(connection, operations, GROW_EVENTS, tables, analyze=analyzed_at is not None)
 
 
+GROW_DELETED = f"""
+    {GROW_EVENTS};
+    INSERT INTO deleted_parts
+    SELECT {PARTITION}, 200000 + n, gen_random_uuid(), {NAME}, 1, 1, 1, 200000 + n, 1000 + n
+    FROM generate_series(1, {ROWS}) n
+"""
+
+
+@pytest.mark.parametrize("analyzed_at", [None, 1, 5])
+async def test_a_repository_with_deletions(
+    connection: Any, postgres_url: str, analyzed_at: int | None
+) -> None:
+    events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
+    events._pool = OneConnection(connection)  # type: ignore[assignment]
+    numbers, retried, middle = count(1), NewEvent.json("Rare"), as_datetime(ROWS // 2 * 1_000_000)
+    async with connection.transaction():
+        await events.append("gone{t}", retried)
+        for number in range(analyzed_at or 1):
+            await events.append(f"z{{t}}{number}", NewEvent.json("Rare"))
+        await events.delete("gone{t}")
+
+    def fetch(*arguments: Any) -> Any:
+        return lambda: connection.fetch(*arguments)
+
+    operations: Operations = {
+        "truncate": lambda: events.truncate(LONG, 1 + next(numbers)),
+        "erase": lambda: events.erase(LONG, [ROWS // 2 + next(numbers)]),
+        "truncate while small": lambda: events.truncate("z{t}0", 2),
+        "erase while small": lambda: events.erase("z{t}0"),
+        "delete": lambda: events.delete("z{t}0"),
+        "reopen": lambda: events.append("z{t}0", NewEvent.json("Rare")),
+        "typical append": lambda: events.append("z", NewEvent.json("Rare")),
+        "retry of a deleted event": lambda: events.append("gone{t}", retried),
+        "info": lambda: events.get_stream_info(LONG),
+        "info of a deleted stream": lambda: events.get_stream_info("gone{t}"),
+        "page of streams": lambda: events.list_streams(prefix="m", after=name(ROWS // 2), limit=3),
+        "streams of a partition": lambda: events.get_streams_by_partition(PARTITION, limit=3),
+        "end of a stream": lambda: events._newest(Track("stream", PARTITION, LONG)),
+        "end of a tag": lambda: events._newest(Track("tag", PARTITION, "t")),
+        "forget": lambda: deleting.forget(connection, 0),
+        "superseded record": lambda: deleting.delete_at(connection, [(PARTITION, 99_999)]),
+        "id that is used again": lambda: deleting.delete_first_ids(connection, [(PARTITION, b"\x80" * 16)]),
+        "retention: streams": fetch(retention._STREAMS, name(ROWS // 2), "m", "n", 3),
+        "retention: age": fetch(retention._LAST_EXPIRED, LONG, middle),
+        "retention: sizes": fetch(retention._SIZES, [LONG], [ROWS // 2], [ROWS // 2 + 3]),
+        "retention: oldest": fetch(retention._OLDEST, LONG, ROWS // 2, ROWS, 3),
+    }
+    tables = "events, event_streams, marks, partitions, deleted_parts"
+    await check(connection, operations, GROW_DELETED, tables, analyze=analyzed_at is not None)
+
+
 @pytest.mark.parametrize("analyzed_at", [None, 0, 1, 5])
 async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_indexes, "_ROWS_MAX", 3)
     await connection.execute(log_rows(1, analyzed_at or 0))
     truncation = Layer()
     truncation.of(0).truncate(ROWS + 1)
+    last = make_entry(
+        partition=0, index=ROWS + 9, term=1, kind=NOOP, first_position=END - 1, timestamp_us=1
+    )
+    rewrite = Layer(rewritten_size=1)
+    removed = [[(LONG, ROWS // 3)], [], [], [(name(ROWS // 3), ROWS // 3, 0)]]
+    rewrite.of(0).rewrite(Rewritten(make_gap(last, ROWS - 2, END - 1), opens_term=False), removed)
 
     def ask(question: Callable[..., Awaitable[Any]], *arguments: Any, **named: Any) -> Any:
         return lambda: question(connection, 0, *arguments, **named)
@@ -199,6 +261,7 @@ async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pyte
         "prefix of none": ask(log_indexes.streams, "a", "", END, 1000),
         "page of streams": ask(log_indexes.streams, "m", name(ROWS // 2), END, 3),
         **{f"rows {i}": ask(log_indexes.rows, i, END, None) for i in (SLICES, IDS, TAG_SLICES, MARKS)},
+        "rewrite": lambda: log_tables.write(connection, 0, rewrite, {0: 0}),
         "truncation": lambda: log_tables.write(connection, 0, truncation, {0: 0}),
     }
     grow = log_rows((analyzed_at or 0) + 1, ROWS)

@@ -38,6 +38,7 @@ from allsource.storage.postgres.driver import connect, parse_target
 from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
 from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
+from tests.storage.deletion_contract import DeletionContract
 from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
 from tests.waiting import DEADLINE_S
@@ -67,6 +68,12 @@ class PostgresRepositoryBackend:
 
 
 class TestPostgresRepository(RepositoryContract):
+    @pytest.fixture
+    def backend(self, postgres_url: str) -> RepositoryBackend:
+        return PostgresRepositoryBackend(postgres_url)
+
+
+class TestPostgresDeletion(DeletionContract):
     @pytest.fixture
     def backend(self, postgres_url: str) -> RepositoryBackend:
         return PostgresRepositoryBackend(postgres_url)

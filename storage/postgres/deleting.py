@@ -1,0 +1,179 @@
+"""Applies deletions to the query tables, for a repository or a node's projection.
+
+A deletion removes its rows from `events`, or blanks them, in the transaction that stores its record. No
+reader therefore has to filter. A stream's state is the metadata of its newest record, which a mark points
+to (`model.deletions`). Looking it up needs only tables that every schema has.
+
+A repository has no log, so it also keeps what later appends need: the first ids of deleted parts in
+`deleted_parts`, and the highest deleted number of each tag in a mark.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from allsource.storage.model.deletions import INTACT, DeletionState, mark_name
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.events import JSON
+from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, tag_of
+
+TAG_MARKS = "$tag/"
+"""The prefix of the marks whose position is the highest deleted number of a tag."""
+FORGOTTEN_AT_ONCE = 5000
+
+
+def _at(table: str, columns: str, partition: str, position: str) -> str:
+    """A subquery for the row at a position. `lookups` explains its form."""
+    return f"""(
+        SELECT {columns} FROM {table} found
+        WHERE found.partition_id = {partition} AND found.position BETWEEN {position} AND {position}
+        ORDER BY found.position LIMIT 1)"""
+
+
+HAS_DELETIONS = f"""(
+    SELECT starts_with(stream_id, '{DELETIONS}') FROM event_streams WHERE stream_id > '{DELETIONS}'
+    ORDER BY stream_id LIMIT 1)"""
+STREAM_STATES = f"""
+    event_streams s LEFT JOIN LATERAL (
+        SELECT {_at("events", "metadata_bytes", "m.partition_id", "m.append_position")} AS state
+        FROM marks m
+        WHERE {HAS_DELETIONS} AND m.partition_id = s.partition_id AND m.name =
+            '{DELETION_MARKS}' || left(encode(sha256(convert_to(s.stream_id, 'UTF8')), 'hex'), 32)
+        LIMIT 1) AS record ON true
+"""
+"""`event_streams` with the column `state`, for `state_in`."""
+IS_LIVE = "current_version > coalesce((convert_from(state, 'UTF8')::jsonb ->> 'deleted_at')::bigint, 0)"
+"""The condition that a row of `STREAM_STATES` is a stream that exists."""
+
+_RECORDS = f"""
+    SELECT m.append_position, {_at("events", "metadata_bytes", "w.partition", "m.append_position")}
+    FROM unnest($1::integer[], $2::text[]) WITH ORDINALITY AS w (partition, name, number)
+    LEFT JOIN LATERAL (
+        SELECT append_position FROM marks WHERE partition_id = w.partition AND name = w.name LIMIT 1
+    ) AS m ON true
+    ORDER BY number
+"""
+_ROWS = """ctid = ANY (ARRAY(
+    SELECT found.ctid
+    FROM unnest($1::text[], $2::bigint[], $3::bigint[]) AS w (stream, low, high), LATERAL (
+        SELECT ctid FROM events WHERE stream_id = w.stream AND version BETWEEN w.low AND w.high
+        ORDER BY version) AS found))"""
+_DELETE = f"DELETE FROM events WHERE {_ROWS}"
+_ERASE = f"""
+    UPDATE events SET data = '', metadata_bytes = '', payload = NULL, metadata = NULL, encoding = {JSON}
+    WHERE {_ROWS} AND octet_length(data) + octet_length(metadata_bytes) + encoding > 0
+"""
+_DELETE_AT = f"""
+    DELETE FROM events WHERE ctid = ANY (ARRAY(
+        SELECT {_at("events", "ctid", "w.partition", "w.position")}
+        FROM unnest($1::integer[], $2::bigint[]) AS w (partition, position)))
+"""
+_DELETE_IDS = """
+    DELETE FROM events WHERE ctid = ANY (ARRAY(
+        SELECT (SELECT ctid FROM events
+                WHERE partition_id = w.partition AND part_count IS NOT NULL AND id BETWEEN w.id AND w.id
+                ORDER BY id LIMIT 1)
+        FROM (SELECT partition, encode(id, 'hex')::uuid AS id
+              FROM unnest($1::integer[], $2::bytea[]) AS given (partition, id)) AS w))
+"""
+_PART = "partition_id, position, id, stream_id, version, part_count, tag_number, append_position"
+_KEEP_PARTS = f"""
+    INSERT INTO deleted_parts
+    SELECT *, $6::bigint FROM (
+        (SELECT {_PART} FROM events
+         WHERE stream_id = $1 AND version BETWEEN $2 AND $3 AND part_count > 0 ORDER BY version)
+        UNION ALL {_at("events", _PART, "$4", "$5")}) AS parts
+"""
+_KEEP_TAG = """
+    INSERT INTO marks AS m
+    SELECT partition_id, $3::text, tag_number, 0, position FROM events
+    WHERE stream_id = $1 AND version BETWEEN $2 AND $2 ORDER BY version LIMIT 1
+    ON CONFLICT (partition_id, name) DO UPDATE SET position = greatest(m.position, excluded.position)
+"""
+_FORGET = f"""
+    DELETE FROM deleted_parts WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM deleted_parts WHERE deleted_us <= $1
+        ORDER BY deleted_us LIMIT $2 FOR UPDATE SKIP LOCKED))
+    RETURNING partition_id, position, starts_with(stream_id, '{DELETIONS}')
+"""
+
+
+class Record(NamedTuple):
+    """A stream's newest deletion record. The position is 0 if it has none."""
+
+    position: int
+    state: DeletionState
+
+
+class Change(NamedTuple):
+    """One or more deletions of a stream."""
+
+    partition: int
+    stream: str
+    before: Record
+    after: DeletionState
+
+    @property
+    def deleted(self) -> tuple[str, int, int]:
+        """The stream, and the first and last version that the change deletes."""
+        return self.stream, self.before.state.first_version, self.after.first_version - 1
+
+
+def state_in(column: bytes | None) -> DeletionState:
+    """Decode the column `state`. Raises `Corrupt`."""
+    try:
+        return INTACT if column is None else msgspec.json.decode(column, type=DeletionState)
+    except ValueError as error:
+        raise Corrupt(f"unreadable deletion record: {error}") from error
+
+
+async def records(connection: Any, streams: Sequence[tuple[int, str]]) -> list[Record]:
+    """The newest record of each stream, given with its partition."""
+    partitions, names = [partition for partition, _ in streams], [mark_name(name) for _, name in streams]
+    rows = await connection.fetch(_RECORDS, partitions, names)
+    return [Record(position or 0, state_in(state)) for position, state in rows]
+
+
+async def apply(connection: Any, changes: Sequence[Change]) -> None:
+    """Delete and erase the rows of events."""
+    deleted = [one.deleted for one in changes if one.after.first_version > one.before.state.first_version]
+    erased = [
+        (one.stream, *versions)
+        for one in changes
+        for versions in set(one.after.erased).difference(one.before.state.erased)
+    ]
+    for statement, ranges in ((_DELETE, deleted), (_ERASE, erased)):
+        if ranges:
+            await connection.execute(statement, *zip(*ranges, strict=True))
+
+
+async def delete_at(connection: Any, places: Sequence[tuple[int, int]]) -> None:
+    """Delete the rows with these partitions and positions."""
+    if places:
+        await connection.execute(_DELETE_AT, *zip(*places, strict=True))
+
+
+async def delete_first_ids(connection: Any, ids: Sequence[tuple[int, bytes]]) -> None:
+    """Delete the rows that begin a part and have these partitions and ids."""
+    if ids:
+        await connection.execute(_DELETE_IDS, *zip(*ids, strict=True))
+
+
+async def remember(connection: Any, change: Change, now_us: int) -> None:
+    """Keep what a repository needs of the events that `apply` is about to delete."""
+    stream, first, last = change.deleted
+    await connection.execute(
+        _KEEP_PARTS, stream, first, last, change.partition, change.before.position, now_us
+    )
+    if tag := tag_of(stream):
+        await connection.execute(_KEEP_TAG, stream, last, TAG_MARKS + tag)
+
+
+async def forget(connection: Any, until_us: int) -> int:
+    """Forget up to `FORGOTTEN_AT_ONCE` parts that were deleted until this time. Returns their number."""
+    rows = await connection.fetch(_FORGET, until_us, FORGOTTEN_AT_ONCE)
+    await delete_at(connection, [(partition, at) for partition, at, is_record in rows if is_record])
+    return len(rows)

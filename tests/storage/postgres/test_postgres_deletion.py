@@ -1,0 +1,421 @@
+"""Deletion in PostgreSQL beyond the contracts: the SQL tables, the schema's format, and the files."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from random import Random
+from secrets import token_hex
+
+import pytest
+
+from allsource.storage.embedded import scavenging
+from allsource.storage.model import deletions
+from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.entry import GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
+from allsource.storage.model.errors import (
+    EventIdConflict,
+    NotFound,
+    Overloaded,
+    StorageFault,
+    StreamDeleted,
+)
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.postgres import migrate, purging
+from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
+from tests.storage.contract import P
+from tests.storage.postgres.test_postgres_storage import InFlight, open_postgres, sql, wait_for
+from tests.storage.postgres_server import PostgresServer
+from tests.storage.repository_backend import Clock
+from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
+from tests.waiting import DEADLINE_S
+
+FORMAT = "SELECT (log_format, (SELECT max(version) FROM allsource_migrations)) FROM store"
+RELEASED, DELETED = (2, 5), (3, 6)
+"""The results of `FORMAT`. Release 103af6a refuses a schema in which either number is higher."""
+
+
+def event(data=1):
+    return NewEvent.json("T", data)
+
+
+@pytest.fixture
+def storage(postgres_url):
+    storage = open_postgres(postgres_url)
+    yield storage
+    storage.close()
+
+
+def copied(url, writer):
+    """Wait for the query tables."""
+    writer.storage.sync()
+    wait_for(url, f"SELECT log_index FROM partitions WHERE partition_id = {P}", writer.last)
+
+
+def check_tables(url, writer):
+    copied(url, writer)
+    rows = sql(
+        url,
+        "SELECT array_agg((stream_id, version, position, data, payload IS NULL)) FROM events"
+        " WHERE stream_id NOT LIKE '$%'",
+    )
+    assert set(rows or ()) == {
+        (one.stream, one.version, one.position, one.data, one.erased) for one in writer.data.values()
+    }
+    assert sql(url, "SELECT count(*) FROM stream_health WHERE health_status = 'GAPS'") == 0
+    assert sql(url, "SELECT coalesce(sum(total_events), 0) FROM partition_stats") == len(writer.data)
+    records = "SELECT count(*) - count(DISTINCT payload ->> 'stream') FROM events WHERE stream_id LIKE '$%'"
+    assert sql(url, records) == 0
+    assert writer.storage.properties()["postgres_view_failures"] == 0
+
+
+# -- a node
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_rewrites_are_visible_in_every_layer_and_after_a_restart(postgres_url, seed):
+    backend = InFlight(postgres_url, Random(seed))
+    writer = Writer(backend.open(), seed)
+    try:
+        for _ in range(8):
+            for _ in range(20):
+                writer.act()
+            before = writer.summary()
+            for steps in (writer.random.randrange(30), None):
+                if writer.random.random() < 0.7:
+                    writer.storage.sync()
+                writer.scavenge(writer.random.randint(0, writer.last), steps)
+                assert writer.summary() == before
+                check_lookups(writer.storage)
+            assert writer.stored() == writer.live()
+        entries = writer.entries()
+        writer.storage.close()
+        writer.storage = open_postgres(postgres_url)
+        assert (writer.entries(), writer.summary()) == (entries, before)
+        check_lookups(writer.storage)
+    finally:
+        writer.storage.close()
+
+
+def test_a_gap_may_open_a_term_and_hold_more_positions_than_an_integer(postgres_url, storage):
+    last = make_entry(
+        partition=P, index=9, term=3, kind=NOOP, first_position=GAP_POSITIONS_MAX + 1, timestamp_us=1
+    )
+    storage.write([PartitionWrite(P, HardState(3, "", 9), None, [make_gap(last, 1, 1)])])
+    before = storage.load(P)
+    storage.close()
+    again = open_postgres(postgres_url)
+    try:
+        assert again.load(P) == before
+        check_lookups(again)
+    finally:
+        again.close()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_tables_follow_deletions_and_are_rebuilt_from_a_scavenged_log(postgres_url, storage, seed):
+    writer = Writer(storage, seed)
+    for forget_until_us in (NEVER, ALWAYS, ALWAYS):
+        for _ in range(50):
+            writer.act()
+        if writer.random.random() < 0.5:
+            check_tables(postgres_url, writer)
+        writer.scavenge(forget_until_us)
+        check_tables(postgres_url, writer)
+    entries = writer.entries()
+    assert GAP in {entry.kind for entry in entries}
+    storage.drop(P)
+    wait_for(postgres_url, "SELECT count(*) FROM events", 0)
+    for entry in entries:
+        storage.write([PartitionWrite(P, HardState(writer.term, "", entry.index), None, [entry])])
+        if writer.random.random() < 0.3:
+            storage.sync()
+    check_tables(postgres_url, writer)
+
+
+def test_the_tables_take_an_id_that_is_used_again(postgres_url, storage):
+    writer = Writer(storage)
+    requests = [writer.request(A) for _ in range(4)]
+    for request in requests:
+        writer.write(request)
+    writer.remove(deletions.deletion(A))
+    unscavenged = writer.entries()
+    writer.scavenge(ALWAYS)
+    writer.write(requests[1])
+    reuse = writer.entries()[-1]
+    storage.drop(P)
+    wait_for(postgres_url, "SELECT count(*) FROM events", 0)
+    storage.write([PartitionWrite(P, HardState(1, "", reuse.index), None, [*unscavenged, reuse])])
+    check_tables(postgres_url, writer)
+
+
+def test_a_node_keeps_the_released_format_until_it_deletes(postgres_url, storage):
+    writer = Writer(storage)
+    writer.write(writer.request(A))
+    writer.scavenge(ALWAYS)
+    storage.purge()
+    copied(postgres_url, writer)
+    assert sql(postgres_url, FORMAT) == RELEASED
+    writer.remove(deletions.deletion(A))
+    storage.sync()
+    assert sql(postgres_url, "SELECT log_format FROM store") == 3
+    wait_for(postgres_url, FORMAT, DELETED)
+
+
+def role_for(url):
+    """The URL of the schema for a new role that may use its tables, but does not own them."""
+    schema = parse_target(url).schema
+    sql(
+        url,
+        f"CREATE ROLE {schema} LOGIN; GRANT USAGE ON SCHEMA {schema} TO {schema};"
+        f" GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {schema}",
+    )
+    return url.replace("postgres@", f"{schema}@")
+
+
+def test_a_node_deletes_without_owning_its_tables(own_url):
+    open_postgres(own_url).close()
+    role_url = role_for(own_url)
+    writer = Writer(open_postgres(role_url))
+    try:
+        writer.write(writer.request(A))
+        writer.remove(deletions.deletion(A))
+        writer.scavenge(ALWAYS)
+        copied(own_url, writer)
+        assert sql(own_url, f"SELECT count(*) FROM events WHERE stream_id = '{A}'") == 0
+        with pytest.raises(StorageFault, match="owner"):
+            writer.storage.purge()
+    finally:
+        writer.storage.close()
+    owner = open_postgres(own_url)
+    try:
+        owner.purge()
+    finally:
+        owner.close()
+    assert sql(role_url, FORMAT) == DELETED
+    assert sql(role_url, "SELECT count(*) FROM stream_states, log WHERE deleted") > 0
+
+
+def test_a_node_writes_and_rewrites_during_purges(postgres_url, storage):
+    writer = Writer(storage)
+    indexes = (
+        "SELECT array_agg(indexdef ORDER BY indexdef) FROM pg_indexes WHERE schemaname = current_schema"
+    )
+    for _ in range(3):
+        writer.write(writer.request(A))
+    writer.remove(deletions.truncation(A, 2))
+    copied(postgres_url, writer)
+    before = sql(postgres_url, indexes)
+    with ThreadPoolExecutor(1) as thread:
+        for number in range(3):
+            writer.write(writer.request(B))
+            writer.remove(deletions.deletion(B))
+            writer.scavenge(ALWAYS)
+            purge = thread.submit(storage.purge)
+            for step in range(150):
+                writer.act()
+                if step % 5 == number:
+                    writer.scavenge(ALWAYS)
+                storage.sync()
+                if purge.done():
+                    break
+            purge.result()
+    check_lookups(storage)
+    check_tables(postgres_url, writer)
+    assert sql(postgres_url, indexes) == before
+
+
+# -- a repository
+
+
+@pytest.mark.parametrize("is_revised", [False, True])
+async def test_a_repository_keeps_the_released_format_until_it_deletes(
+    postgres_url, is_revised, monkeypatch
+):
+    if not is_revised:
+        monkeypatch.setattr(migrate, "REVISED_VERSION", 0)
+    async with Repository(postgres_url) as events:
+        await events.append("a", event())
+        await events.set_retention([RetentionPolicy("a", max_count=5)])
+        await events.scavenge()
+        with pytest.raises(NotFound):
+            await events.delete("b")
+        assert sql(postgres_url, FORMAT) == RELEASED
+        await events.delete("a")
+    assert sql(postgres_url, FORMAT) == DELETED
+    assert sql(postgres_url, "SELECT min(version) FROM allsource_migrations") == -migrate.REVISION
+
+
+async def test_the_first_deletion_needs_the_owner(own_url):
+    async with Repository(own_url) as owner, Repository(role_for(own_url)) as events:
+        await events.append("a", [event(), event(), event()])
+        with pytest.raises(StorageFault, match="owner"):
+            await events.truncate("a", 2)
+        await owner.truncate("a", 2)
+        await events.truncate("a", 3)
+        await events.append("a", event())
+        assert [one.version for one in await events.read_stream("a")] == [3, 4]
+        with pytest.raises(StorageFault, match="owner"):
+            await events.scavenge()
+
+
+async def test_no_append_passes_a_tombstone_of_another_process(postgres_url):
+    streams = ["a", "b", "c{t}"]
+
+    async def append_until_deleted(events, stream):
+        version = 0
+        with suppress(StreamDeleted):
+            while True:
+                version = (await events.append(stream, event())).streams[0].last_version
+        return version
+
+    async with Repository(postgres_url) as one, Repository(postgres_url) as other:
+        for stream in streams:
+            await one.append(stream, event())
+        async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+            for stream in streams * 2:
+                tasks.create_task(append_until_deleted(one, stream))
+            for stream in streams:
+                while (await other.stream_info(stream)).current_version < 5:
+                    pass
+                await other.delete(stream, forever=True)
+    assert sql(postgres_url, "SELECT count(*) FROM events WHERE stream_id NOT LIKE '$%'") == 0
+    assert sql(postgres_url, "SELECT count(*) FROM stream_states WHERE deleted AND forever") == 3
+
+
+async def test_ids_and_superseded_records_stay_for_the_window(postgres_url):
+    clock, sent = Clock(), [event(number) for number in range(4)]
+    parts = [("a{t}", sent[:2], "any"), ("b{t}", sent[2:], "any")]
+    async with Repository(postgres_url, clock_us=clock, deduplication_window_s=60) as events:
+        first = await events.append_many(parts)
+        await events.truncate("a{t}", 2)
+        assert await events.append_many(parts) == first._replace(duplicate=True)
+        await events.delete("a{t}")
+        clock.now += timedelta(seconds=59)
+        await events.scavenge()
+        assert await events.append_many(parts) == first._replace(duplicate=True)
+        with pytest.raises(EventIdConflict):
+            await events.append("other{t}", sent[:2])
+        assert sql(postgres_url, "SELECT count(*) FROM events WHERE stream_id LIKE '$%'") == 2
+        clock.now += timedelta(seconds=1)
+        await events.scavenge()
+        assert sql(postgres_url, "SELECT count(*) FROM events WHERE stream_id LIKE '$%'") == 1
+        assert sql(postgres_url, "SELECT count(*) FROM deleted_parts") == 0
+        with pytest.raises(EventIdConflict):  # the other part still exists
+            await events.append_many(parts)
+        assert (await events.append("a{t}", sent[:2])).streams[0].first_version == 3
+
+
+async def test_processes_apply_max_bytes_together_and_oldest_first(postgres_url):
+    clock, streams = Clock(), ["m-1", "m-2", "m-keep", "other"]
+    async with Repository(postgres_url, clock_us=clock) as one, Repository(postgres_url) as other:
+        await one.set_retention(
+            [RetentionPolicy("m-", max_bytes=5500), RetentionPolicy("m-k", max_count=99)]
+        )
+        for total in (20, 40):
+            for _ in range(20):
+                for stream in streams:
+                    clock.now += timedelta(seconds=1)
+                    await one.append(stream, event("x" * 1000))
+            results = await asyncio.gather(one.scavenge(), other.scavenge())
+            assert sum(result.expired_events for result in results) == (35 if total == 20 else 40)
+            assert [len(await one.read_stream(stream)) for stream in streams] == [2, 3, total, total]
+
+
+async def test_policies_apply_in_the_background_of_a_later_process(postgres_url, monkeypatch):
+    async with Repository(postgres_url) as events:
+        await events.append("a", [event() for _ in range(9)])
+        await events.set_retention([RetentionPolicy("a", max_count=2)])
+    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.01)
+    async with Repository(postgres_url) as events, asyncio.timeout(DEADLINE_S):
+        while (await events.stream_info("a")).first_version != 8:
+            pass
+
+
+# -- the files
+
+
+@pytest.fixture(scope="module")
+def server():
+    """A server whose files are few, and which no other test keeps busy."""
+    with PostgresServer() as server:
+        yield server
+
+
+def marked(marker):
+    """Events that stay in their row, go to the TOAST table, and are compressed there."""
+    noise = Random(0).randbytes(6000).hex()
+    return [
+        NewEvent.json("Small", marker, {"tenant_id": marker}),
+        NewEvent.json("Large", [marker, noise] * 2),
+        NewEvent.json("Compressed", [marker, "a" * 500_000]),
+    ]
+
+
+def files_with(server, marker):
+    """The tables and indexes whose files hold the marker."""
+    sql(server.dsn, "CHECKPOINT")
+    folder = server.directory / "data" / "base"
+    found = set()
+    for file in folder.glob("*/*"):
+        with suppress(FileNotFoundError):
+            if marker.encode() in file.read_bytes():
+                found.add(
+                    sql(server.dsn, f"SELECT pg_filenode_relation(0, {file.name})::text") or file.name
+                )
+    return {name.split(".")[-1] for name in found}
+
+
+async def test_scavenging_leaves_a_repositorys_erased_data_in_no_file(server, monkeypatch):
+    url, erased, deleted, kept = f"{server.dsn}&schema=repository", *(token_hex(12) for _ in range(3))
+    async with Repository(url) as events:
+        for _ in range(3):
+            for stream, marker in (("erased", erased), ("deleted", deleted), ("kept", kept)):
+                await events.append(stream, marked(marker))
+        sql(url, "ANALYZE events")
+        holders = files_with(server, erased)
+        assert {"events", "events_by_tenant", "pg_toast_"} <= {
+            name.rstrip("0123456789") for name in holders
+        }
+        reader = await connect(parse_target(url))
+        try:
+            await reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            await events.erase("erased")
+            await events.delete("deleted")
+            with monkeypatch.context() as patch:
+                patch.setattr(purging, "PATIENCE_S", 0.1)
+                with pytest.raises(Overloaded, match=r"process \d+"):
+                    await events.scavenge()
+        finally:
+            await reader.close()
+        assert (await events.scavenge()).removed_bytes > 0
+        assert (await events.scavenge()).removed_bytes == 0
+    assert files_with(server, erased) == files_with(server, deleted) == set()
+    assert "events" in files_with(server, kept)
+
+
+def test_a_purge_leaves_a_nodes_erased_data_in_no_file(server):
+    url, gone, kept = f"{server.dsn}&schema=node", token_hex(12), token_hex(12)
+    writer = Writer(open_postgres(url))
+    try:
+        for stream, marker in ((A, gone), (B, kept)):
+            for compress in (False, True):
+                for one in marked(marker):
+                    writer.write(AppendRequest((append_part(stream, [one], "any", compress=compress),)))
+        copied(url, writer)
+        sql(url, "ANALYZE events, log")
+        assert {"events", "log"} <= files_with(server, gone)
+        writer.remove(deletions.truncation(A, 4))
+        writer.remove(deletions.erasure(A))
+        writer.scavenge(NEVER)
+        writer.storage.purge()
+        assert files_with(server, gone) == set()
+        assert {"events", "log"} <= files_with(server, kept)
+        check_lookups(writer.storage)
+    finally:
+        writer.storage.close()
