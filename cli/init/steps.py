@@ -10,6 +10,7 @@ from pathlib import Path
 from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.init.files import CERTIFICATE_DAYS, authority_directory
 from allsource.cli.init.plan import HTTP_PORT, PORT, TLS_FILES, USERS_FILE, Plan, address_of
+from allsource.cli.output import to_type
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.values import written_address
 
@@ -48,7 +49,7 @@ def _deployment(plan: Plan) -> Iterator[str]:
     yield f"On each machine, install allsource, open TCP ports {PORT} and {HTTP_PORT}, and start its node."
     yield "The first start needs all nodes, in any order:"
     for node in plan.nodes:
-        yield f"  cd {_REMOTE_DIRECTORY} && allsource node --id {node.id}    # on {node.host}"
+        yield f"  cd {_REMOTE_DIRECTORY} && {to_type('node', '--id', node.id)}    # on {node.host}"
 
 
 def _first_append(plan: Plan, token: str, command: str) -> Iterator[str]:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
+from allsource.client import NewEvent
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
@@ -14,6 +15,7 @@ from allsource.cluster.protocol.log_formats import Report, read_reports
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.storage.model.identity import Identity
+from tests.node.test_daemon import Nodes, settings_in
 
 MEMBERS = (
     *(Member(f"n{number}", "127.0.0.1", number, number, replica_id=f"r{number}") for number in (1, 2, 3)),
@@ -90,3 +92,27 @@ def test_the_first_deletion_excludes_an_old_peer() -> None:
 def test_malformed_reports_are_ignored() -> None:
     assert read_reports([1]) == {}
     assert read_reports({"a": [1, 3, "later"], "b": [1], "c": "13", 4: [1, 3]}) == {"a": Report(1, 3)}
+
+
+async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp_path, monkeypatch) -> None:
+    """The leader allowed the deletion just before it could learn that n3 reads only format 2."""
+    reports = MemberFormats.reports
+
+    def none_from_n3(formats: MemberFormats):
+        return {} if formats.format_of("n3") == 3 else reports(formats)
+
+    monkeypatch.setattr(MemberFormats, "reports", none_from_n3)
+    monkeypatch.setattr(MemberFormats, "deletion_refusal", lambda formats: None)
+    nodes = Nodes(settings_in(tmp_path, 3, partitions=1, durability="os"))
+    await nodes.start()
+    try:
+        await nodes.ready()
+        await nodes.shows("n1", lambda view: {node["state"] for node in view["nodes"]} == {"up"})
+        async with nodes.client("n1") as client:
+            await client.append("s", NewEvent.json("T", 1))
+            await client.delete("s")
+            for node_id in ("n1", "n2"):
+                await nodes.shows(node_id, lambda view: view["nodes"][2]["state"] == "down")
+            await client.append("s", NewEvent.json("T", 2))
+    finally:
+        await nodes.stop()
