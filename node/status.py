@@ -26,6 +26,7 @@ from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
+from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
@@ -320,6 +321,10 @@ class NodeStatus:
         """The number of long polls waiting here."""
         member = self._member()
         return member.service.long_polls.count if member is not None else 0
+
+    def backup_age_s(self) -> float:
+        """The age of the newest backup that this node knows of, or NaN."""
+        return backup_age_s(self._storage, time.time())
 
     def group_figures(self) -> Mapping[str, GroupMetrics]:
         """Metrics of the consumer groups that this node coordinates, including those without members."""

@@ -30,6 +30,10 @@ tests:
         values: 1+0x480
       - series: 'allsource_clock_timestamps_ahead_seconds{job="allsource", instance="n1"}'
         values: 0+0x480
+      - series: 'allsource_backup_age_seconds{job="allsource", instance="n1"}'
+        values: 0+60x480
+      - series: 'allsource_backup_age_seconds{job="allsource", instance="n2"}'
+        values: 200000+60x480
       - series: 'allsource_errors_total{job="allsource", instance="n1"}'
         values: 3+0x480
     promql_expr_test:
@@ -78,6 +82,10 @@ tests:
         values: -9+0x480
       - series: 'allsource_clock_timestamps_ahead_seconds{job="allsource", instance="n1"}'
         values: 60+0x480
+      - series: 'allsource_backup_age_seconds{job="allsource", instance="n1"}'
+        values: 100000+60x480
+      - series: 'allsource_backup_age_seconds{job="allsource", instance="n2"}'
+        values: NaN+0x480
       - series: 'allsource_errors_total{job="allsource", instance="n1"}'
         values: 0+1x480
     promql_expr_test:
@@ -97,4 +105,5 @@ tests:
           - {labels: '{alertname="AllsourceDiskFillingUp"}', value: 1}
           - {labels: '{alertname="AllsourceClockWrong"}', value: 1}
           - {labels: '{alertname="AllsourceTimestampsInFuture"}', value: 1}
+          - {labels: '{alertname="AllsourceBackupOld"}', value: 1}
           - {labels: '{alertname="AllsourceInternalErrors"}', value: 1}

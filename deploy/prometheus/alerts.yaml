@@ -92,6 +92,13 @@ groups:
         annotations:
           summary: "Events on {{ $labels.instance }} are dated in the future."
           description: "Check NTP on every node."
+      - alert: AllsourceBackupOld
+        expr: min by (job) (allsource_backup_age_seconds) > 26 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup of {{ $labels.job }} is more than a day old."
+          description: "Run allsource backup, and read its error. See docs/operating/backup-and-restore.md."
       - alert: AllsourceInternalErrors
         expr: increase(allsource_errors_total[5m]) > 0
         labels: {severity: warning}

@@ -135,6 +135,8 @@ class NodeView(Protocol):
     @property
     def waiting_reads(self) -> int: ...
 
+    def backup_age_s(self) -> float: ...
+
     def group_figures(self) -> Mapping[str, GroupMetrics]: ...
 
     @property
@@ -314,6 +316,11 @@ class _NodeCollector(Collector):
         yield from _retention(view.retention_figures())
         yield _peers(view.peer_states())
         yield from _clocks(view.clock_figures())
+        yield _gauge(
+            "backup_age_seconds",
+            "Age of the newest complete backup that this node was told of; NaN if there is none.",
+            view.backup_age_s(),
+        )
         yield from _transition(view)
         yield _gauge(
             "storage_pressure",

@@ -68,6 +68,9 @@ class View:
     def retention_figures(self) -> RetentionMetrics:
         return RetentionMetrics(3, {"billing": 2})
 
+    def backup_age_s(self) -> float:
+        return 3600.0
+
     def group_figures(self) -> Mapping[str, GroupMetrics]:
         return {"billing": GroupMetrics(3, 1200)}
 

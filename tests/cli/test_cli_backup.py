@@ -1,0 +1,490 @@
+"""`allsource backup`, and `allsource restore` from what it wrote, with nodes in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import shutil
+
+import aiohttp
+import pytest
+import structlog
+
+from allsource import RetentionPolicy
+from allsource.cli.app import run
+from allsource.cli.backup import copying
+from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.copying import take_backup
+from allsource.cli.targets import find_target
+from allsource.client import NewEvent
+from allsource.config.load import load_settings
+from allsource.node import backups
+from allsource.storage.files.directory import RESTORING
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable
+from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.times import rfc3339
+from allsource.testing.node import MemoryNode
+from tests.node.test_cut import PARTITIONS, after_billing, config, running, trading
+
+MARKER = "a-customer's-secret"
+
+
+@pytest.fixture(autouse=True)
+def _quiet(monkeypatch):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    monkeypatch.delenv("ALLSOURCE_SECRET", raising=False)
+
+
+@pytest.fixture
+def _small_segments(monkeypatch):
+    """One entry per page and per segment."""
+    monkeypatch.setattr(backups, "PAGE_BYTES", 1)
+    monkeypatch.setattr(copying, "SEGMENT_BYTES", 1)
+
+
+class Site:
+    """A running cluster, a destination for its backups, and the config file of a new cluster."""
+
+    def __init__(self, folder, capsys, nodes=1):
+        self.old, self.new = config(folder, "old", nodes), config(folder, "new", 1)
+        self.dest = folder / "dest"
+        self.archive = Archive(str(self.dest))
+        self._capsys = capsys
+
+    async def backup(self, *, full=False, progress=lambda events, share: None):
+        return await take_backup(
+            find_target(self.old, (), None, 30), self.archive, full=full, progress=progress
+        )
+
+    def command(self, *words):
+        """The exit status, and the JSON result or else the error."""
+        self._capsys.readouterr()
+        status = run([*map(str, words), "--json"])
+        said = self._capsys.readouterr()
+        return status, json.loads(said.out) if said.out else said.err
+
+    def restore(self, *options):
+        shutil.rmtree(self.new.parent / "n1", ignore_errors=True)
+        return self.command("restore", self.dest, "--into", self.new, *options)
+
+    async def restored(self, *options):
+        """The events of a cluster that is restored with these options."""
+        status, said = self.restore(*options)
+        assert status == 0, said
+        assert self.command("verify", "--data-dir", self.new.parent / "n1")[0] == 0
+        async with running(load_settings(self.new)) as nodes, nodes.client() as client:
+            return await events_of(client)
+
+    def files(self):
+        return {path: path.read_bytes() for path in self.dest.rglob("*") if path.is_file()}
+
+    async def fill(self, count, stream="s-{}"):
+        for number in range(count):
+            await self.client.append(stream.format(number), NewEvent.json("T", number))
+
+    def scavenge(self):
+        """Scavenge now, as if the deduplication window had passed."""
+        parts = self.nodes.running["n1"].parts
+        parts.participation.now.save_commits()
+        for partition in range(PARTITIONS):
+            bound = parts.participation.member.replica.commit_index(partition)
+            list(Scavenge(parts.storage, partition, bound, 1 << 61).steps())
+
+
+async def events_of(client):
+    found = [one async for one in client.scan() if not one.stream.startswith("$")]
+    return sorted(
+        (e.partition, e.position, e.stream, e.version, e.id, e.timestamp_us, e.data) for e in found
+    )
+
+
+@pytest.fixture
+async def site(tmp_path, capsys):
+    site = Site(tmp_path, capsys)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as site.client:
+        yield site
+
+
+# -- taking backups
+
+
+@pytest.mark.usefixtures("_small_segments")
+async def test_a_backup_under_load_survives_a_node_and_restores_all_that_was_acknowledged(tmp_path, capsys):
+    site = Site(tmp_path, capsys, nodes=3)
+    async with running(load_settings(site.old)) as nodes, nodes.client() as client:
+        async with trading(nodes) as acknowledged:
+            before, count = await events_of(client), len(acknowledged)
+            group = await client.group("billing").state()
+            begun = asyncio.Event()
+            taking = asyncio.create_task(site.backup(progress=lambda *_: begun.set()))
+            await begun.wait()
+            assert not taking.done()
+            await nodes.stop((await client.cluster())["partitions"][0]["owner"])
+            await taking
+        after = await events_of(client)
+    assert set(before) <= set(await site.restored()) <= set(after)
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        restored = await client.group("billing").state()
+    assert all(
+        new.position >= old.position > 0
+        for new, old in zip(restored.partitions, group.partitions, strict=True)
+    )
+    orders, invoices = await after_billing(site.new)
+    assert len(orders) >= count
+    assert orders == invoices == list(range(len(orders)))
+
+
+async def test_retention_policies_are_restored(site):
+    policies = [RetentionPolicy("metrics-", max_age="30d")]
+    await site.client.set_retention(policies)
+    await site.backup()
+    assert site.restore()[0] == 0
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        assert await client.retention() == policies
+
+
+async def test_a_later_backup_copies_only_what_is_new(site):
+    await site.fill(20)
+    first = await site.backup()
+    files, before = site.files(), await events_of(site.client)
+    await site.fill(1)
+    second, third = await site.backup(), await site.backup()
+    assert first.copied_bytes > 10 * second.copied_bytes > third.copied_bytes == 0
+    assert files.items() <= site.files().items()
+    listed = site.command("backup", "list", site.dest)[1]["backups"]
+    assert [(one["events"], one["chain"]) for one in listed] == [
+        (n, first.manifest.id) for n in (20, 21, 21)
+    ]
+    assert await site.restored() == await events_of(site.client)
+    assert await site.restored("--backup", first.manifest.id) == before
+
+
+@pytest.mark.usefixtures("_small_segments")
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_an_interrupted_backup_is_resumed(site, monkeypatch, is_killed):
+    await site.fill(60)
+    if is_killed:  # only what was saved meanwhile is left
+        monkeypatch.setattr(copying, "SAVE_INTERVAL_S", 0)
+        monkeypatch.setattr(copying._Copy, "suspend", copying._Copy._saved)
+    taking = asyncio.create_task(site.backup(progress=lambda _, share: share > 0.6 and taking.cancel()))
+    with pytest.raises(asyncio.CancelledError):
+        await taking
+    assert [one["state"] for one in site.command("backup", "list", site.dest)[1]["backups"]] == [
+        "unfinished"
+    ]
+    assert site.restore()[0] == 2
+    taken = await site.backup()
+    assert taken.resumed
+    assert 0 < taken.copied_bytes < sum(one.size for one in taken.manifest.segments())
+    assert [one["state"] for one in site.command("backup", "list", site.dest)[1]["backups"]] == ["complete"]
+    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert await site.restored() == await events_of(site.client)
+
+
+@pytest.mark.usefixtures("_small_segments")
+async def test_a_cluster_that_stops_serving_leaves_a_backup_to_resume(site, monkeypatch):
+    await site.fill(60)
+    page = backups.Backups.page
+
+    def failing(self, partition, first, last):
+        if first > 5:
+            raise Unavailable("gone")
+        return page(self, partition, first, last)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(backups.Backups, "page", failing)
+        patch.setattr(copying, "PAUSE_S", 0)
+        with pytest.raises(Unavailable):
+            await site.backup()
+    assert (await site.backup()).resumed
+    assert await site.restored() == await events_of(site.client)
+
+
+@pytest.mark.usefixtures("_small_segments")
+async def test_backups_and_pruning_at_once_leave_intact_backups(site):
+    await site.fill(30)
+    await site.backup()
+    await site.fill(30)
+    taking = asyncio.gather(*(site.backup() for _ in range(3)))
+    while not taking.done():
+        site.archive.prune(site.archive.plan_pruning(1))
+        await asyncio.sleep(0.01)
+    assert [one.manifest.events for one in await taking] == [60] * 3
+    assert site.command("backup", "verify", site.dest)[0] == 0
+    assert await site.restored() == await events_of(site.client)
+
+
+@pytest.mark.usefixtures("_small_segments")
+async def test_an_overtaken_backup_whose_files_were_pruned_does_not_become_complete(site, monkeypatch):
+    await site.fill(12)
+    finish, waiting = copying._finish, []
+    with monkeypatch.context() as patch:
+        patch.setattr(copying, "_finish", lambda *arguments: waiting.append(arguments) or arguments[1])
+        await site.backup()
+    later = await site.backup(full=True)
+    assert site.command("backup", "prune", site.dest, "--yes")[1]["files"] > 0
+    assert finish(*waiting[0]).id == later.manifest.id
+    assert site.archive.history() == [(later.manifest.id, "backups")]
+
+
+@pytest.mark.parametrize("full", [False, True])
+async def test_a_cluster_that_was_founded_again_is_refused(site, full):
+    await site.backup()
+    files = site.files()
+    await site.nodes.stop()
+    shutil.rmtree(site.old.parent / "n1")
+    await site.nodes.start()
+    await site.nodes.ready()
+    with pytest.raises(InvalidRequest, match="another cluster"):
+        await site.backup(full=full)
+    assert site.files() == files
+
+
+@pytest.mark.parametrize("count", [0, 40])
+async def test_another_history_needs_a_full_backup(site, count):
+    """The node returns to an old copy of its directory, and its log ends up shorter or longer."""
+    data, copy = site.old.parent / "n1", site.old.parent / "copy"
+    await site.nodes.stop()
+    shutil.copytree(data, copy)
+    for appends in (0, 16):
+        await site.nodes.start()
+        await site.nodes.ready()
+        await site.fill(appends)
+        if appends:
+            await site.backup()
+        await site.nodes.stop()
+    shutil.rmtree(data)
+    copy.rename(data)
+    await site.nodes.start()
+    await site.nodes.ready()
+    await site.fill(count)
+    files = site.files()
+    with pytest.raises(InvalidRequest, match="another history"):
+        await site.backup()
+    assert site.files() == files
+    await site.backup(full=True)
+    assert await site.restored() == await events_of(site.client)
+
+
+async def test_the_nodes_report_the_age_and_audit_the_backup(site):
+    async def age():
+        async with aiohttp.ClientSession() as http:
+            text = await (await http.get(f"http://127.0.0.1:{port}/metrics")).text()
+        return float(text.partition("\nallsource_backup_age_seconds ")[2].split()[0])
+
+    port = site.nodes.settings.nodes[0].http_port
+    assert math.isnan(await age())
+    await site.backup()
+    async with site.client.subscribe(stream="$audit") as records:
+        events = aiter(records)
+        whats = [(await anext(events)).json()["what"] for _ in range(2)]
+    assert whats == ["read logs for a backup", "complete a backup"]
+    await site.nodes.stop()
+    await site.nodes.start()
+    assert await age() >= 0
+
+
+# -- damage
+
+
+@pytest.mark.parametrize("folder", ["segments", "backups"])
+async def test_a_flipped_bit_is_found(site, folder):
+    await site.fill(8)
+    await site.backup()
+    assert site.command("backup", "verify", site.dest)[1]["ok"]
+    path = max((site.dest / folder).iterdir())
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 1
+    path.write_bytes(content)
+    status, said = site.command("backup", "verify", site.dest)
+    assert status == 1
+    assert path.name in said["backups"][0]["faults"][0]
+    status, said = site.restore()
+    assert (status, "[corrupt]" in said, path.name in said) == (1, True, True)
+    data = site.new.parent / "n1"
+    assert not data.exists() or (data / RESTORING).exists()
+    await site.backup(full=True)
+    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert site.command("backup", "verify", site.dest)[0] == 0
+
+
+async def test_a_missing_file_is_found_by_every_command(site):
+    await site.backup()
+    path = min((site.dest / "segments").iterdir())
+    await site.backup()
+    path.unlink()
+    files = site.files()
+    status, said = site.command("backup", "verify", site.dest)
+    assert (status, [len(one["faults"]) for one in said["backups"]]) == (1, [1, 1])
+    for status, said in (site.restore(), site.command("backup", "prune", site.dest, "--yes")):
+        assert (status, path.name in said) == (1, True)
+    with pytest.raises(Corrupt):
+        await site.backup()
+    assert site.files() == files
+    assert not (site.new.parent / "n1").exists()
+
+
+async def test_a_missing_manifest_does_not_silently_select_an_older_backup(site):
+    first = await site.backup()
+    await site.fill(1)
+    second = await site.backup()
+    (site.dest / f"backups/{second.manifest.id}.json").unlink()
+    assert site.command("backup", "verify", site.dest)[0] == 1
+    status, said = site.restore()
+    assert (status, second.manifest.id in said) == (1, True)
+    assert site.restore("--backup", first.manifest.id)[0] == 0
+    await site.backup()
+    assert site.command("backup", "verify", site.dest)[0] == 0
+
+
+# -- deletion and scavenging
+
+
+async def test_deleted_events_stay_deleted_and_leave_with_their_chain(site):
+    for stream in ("erased", "deleted", "deleted", "deleted"):
+        await site.client.append(stream, NewEvent.json("T", MARKER))
+    await site.fill(5, "truncated")
+    await site.backup()
+    await site.fill(5, "truncated")  # the first segment ends inside what becomes a gap
+    await site.client.erase("erased")
+    await site.client.delete("deleted")
+    for before in (3, 10):
+        await site.client.truncate("truncated", before=before)
+    site.scavenge()
+    await site.backup()
+    live = await events_of(site.client)
+    assert sorted(one[2:4] for one in live) == [("erased", 1), ("truncated", 10)]
+    assert await site.restored() == live
+
+    def holds_marker():
+        return any(MARKER.encode() in content for content in site.files().values())
+
+    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert holds_marker()
+    await site.backup(full=True)
+    (site.dest / "notes.txt").write_text("not a backup's")
+    assert site.command("backup", "prune", site.dest, "--dry-run")[1]["files"] > 0
+    assert site.command("backup", "prune", site.dest)[0] == 2
+    assert holds_marker()
+    assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
+    assert not holds_marker()
+    assert (site.dest / "notes.txt").exists()
+    assert await site.restored() == live
+
+
+async def test_scavenging_after_the_cut_moves_the_cut(site, monkeypatch):
+    """Up to the first cut, the log has neither the mark nor the record that explains the missing events."""
+    await site.fill(4, "s")
+    partition = (await events_of(site.client))[0][0]
+    await site.client.move_marks(partition, [Mark("m", 1, 1)])
+    await site.fill(1, "s")
+    cut, cuts = copying._Nodes.cut, []
+
+    async def followed_by_scavenging(self):
+        cuts.append(await cut(self))
+        if len(cuts) == 1:
+            await site.client.move_marks(partition, [Mark("m", 2, 1)])
+            await site.client.truncate("s", before=4)
+            site.scavenge()
+        return cuts[-1]
+
+    monkeypatch.setattr(copying._Nodes, "cut", followed_by_scavenging)
+    await site.backup()
+    assert await site.restored() == await events_of(site.client)
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        assert (await client.read_mark(partition, "m")).position == 2
+        assert (await client.stream_info("s")).first_version == 4
+
+
+async def now_in(site):
+    """A time after all events so far, and before all later ones."""
+    newest = max(one[5] for one in await events_of(site.client))
+    await asyncio.sleep(0.002)
+    return rfc3339(newest)
+
+
+async def test_until_restores_the_events_up_to_a_time(site):
+    await site.fill(12)
+    before, moment = await events_of(site.client), await now_in(site)
+    await site.fill(12)
+    await site.backup()
+    assert await site.restored("--until", moment) == before
+    said = site.restore("--until", moment)[1]
+    assert (said["consistent_cut"], said["omitted_events"], said["warnings"]) == (False, 12, [])
+    said = site.restore("--until", "2999-01-01")[1]
+    assert (said["consistent_cut"], said["events"], len(said["warnings"])) == (True, 24, 1)
+    assert site.restore("--until", "2001-01-01")[0] == 2
+
+
+async def test_a_deletion_is_undone_only_on_request_and_only_if_the_events_are_there(site):
+    await site.fill(4, "s")
+    before, moment = await events_of(site.client), await now_in(site)
+    first = await site.backup()
+    await site.client.delete("s")
+    site.scavenge()
+    await site.backup()
+    for options in (("--until", moment), ("--backup", first.manifest.id)):
+        status, said = site.restore(*options)
+        assert (status, "--undelete" in said) == (2, True)
+        assert not (site.new.parent / "n1").exists()
+        assert await site.restored(*options, "--undelete") == before
+    await site.backup(full=True)
+    assert await site.restored("--until", moment, "--undelete") == before
+    site.command("backup", "prune", site.dest, "--yes")
+    status, said = site.restore("--until", moment, "--undelete")
+    assert (status, "scavenged history" in said) == (2, True)
+
+
+async def test_until_warns_of_pruned_marks(site):
+    await site.client.move_marks(0, [Mark("m", 0, 1)])
+    await site.fill(1)
+    moment = await now_in(site)
+    await site.client.move_marks(0, [Mark("m", 0, 2)])
+    site.scavenge()
+    await site.backup()
+    status, said = site.restore("--until", moment)
+    assert status == 0
+    assert ["scavenged history" in one for one in said["warnings"]] == [True]
+
+
+# -- arguments and rights
+
+
+async def test_the_logs_are_not_open_in_a_cluster_without_users(site):
+    for path, body in (("logs/0", None), ("cut", {"hold": True}), ("done", {"age_s": 0})):
+        status, answer = await site.nodes.http("n1", f"/v1/backup/{path}", body)
+        assert (status, answer["error"]) == (403, "not_signed")
+
+
+def test_the_client_secret_makes_no_backup(tmp_path, monkeypatch, capsys):
+    with MemoryNode(partitions=1) as node:
+        monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+        assert run(["backup", "--node", node.address, str(tmp_path / "dest")]) == 1
+    assert "[not_signed]" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "backup gs://bucket --config NEW",
+        "backup s3:// --config NEW",
+        "backup NEW --config NEW",
+        "backup verify DEST",
+        "backup prune DEST --yes",
+        "backup prune DEST --keep 0",
+        "restore DEST --into NEW",
+        "restore DEST DEST --into NEW",
+        "restore DEST --into NEW --until yesterday",
+        "restore DEST --into NEW --all-events",
+        "restore OTHER --into NEW --until 2026-01-31",
+    ],
+)
+def test_bad_arguments_change_nothing(tmp_path, line):
+    words = {"NEW": config(tmp_path, "new", 1), "DEST": tmp_path / "dest", "OTHER": tmp_path}
+    (tmp_path / "dest/backups").mkdir(parents=True)
+    files = set(tmp_path.rglob("*"))
+    assert run([str(words.get(word, word)) for word in line.split()]) == 2
+    assert set(tmp_path.rglob("*")) == files
