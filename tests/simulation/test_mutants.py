@@ -14,6 +14,7 @@ from tests.simulation.run import describe_failure, first_failure, plan_of, run_m
 
 SEEDS_MAX = 200
 FIRST = {
+    "deletion-no-window": 8,
     "names-of-survivors": 15,
     "names-recovered": 14,
     "names-upgraded": 13,
