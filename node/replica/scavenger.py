@@ -34,11 +34,11 @@ from allsource.storage.model.scavenge import Scavenge, progress_of
 
 ROUND_S = 2.0
 AFTER_FAILURE_S = 30.0
-SLICE_US = 2_000
-"""How long scavenging holds the event loop at a time."""
+SLICE_US, SLICE_US_MAX = 2_000, 20_000
+"""How long scavenging holds the event loop at a time. Slices grow if a busy loop prolongs the pauses."""
 RAISED_PERCENT = 50
 """The share of the loop while nothing has been committed for `_IDLE_US`, and the most for catching up."""
-LAGGING_US = 10_000_000
+LAGGING_US = 2_000_000
 """After a round that took longer, the share follows the rate at which work arrives."""
 MOVES_KEPT_S = 600
 """How long superseded moves of marks stay. A restore without a cut returns consumer groups to them."""
@@ -46,7 +46,7 @@ STALL_S = 20.0
 """A request is given up after it has made no progress for this long."""
 _IDLE_US = 1_000_000
 _POLL_S = 0.1
-_PAUSE_S_MAX = 2.0
+_PAUSE_US_MAX = 2_000_000
 _PRUNED_PER_ROUND = 20_000
 """Entries in each partition, so that the first pruning of a long log does not delay deletions."""
 _PURGE_REST = 4
@@ -127,7 +127,7 @@ class Scavenger:
         self._purged_entries = -1
         """The value of `_rewritten_entries` at the last purge. An earlier process may have left work."""
         self._purge_at_us = 0
-        self._percent = settings.loop_percent
+        self._percent, self._slice_us = settings.loop_percent, SLICE_US
         self._round_began_us, self._worked_us = steady_us(), 0
         self._commit_sum = self._committed_at_us = self._slice_began_us = 0
 
@@ -249,6 +249,9 @@ class Scavenger:
             left = {p: why for p, record in newest.items() if (why := self._lacks(p, record))}
             if not left and not unfinished:
                 break
+            commits = {p: index for p, index in commits.items() if p in unfinished} | {
+                p: 0 for p in left if p not in unfinished
+            }
             now = [(self._replica.commit_index(p), progress_of(self._storage, p)) for p in left]
             now += [(0, progress_of(self._storage, p)) for p in unfinished]
             if now != seen and not self._obstacle():
@@ -292,19 +295,22 @@ class Scavenger:
     async def _round(
         self, prune_until_us: int, *, is_requested: bool, at_least: Mapping[int, int] | None = None
     ) -> Collection[int]:
-        """Scavenge each partition once. Returns those that have more to prune, or whose stored commit index
-        is below `at_least`."""
+        """Scavenge each partition once. With `at_least`, only those that it names. Returns the partitions
+        that have more to prune, or whose stored commit index is below their value in `at_least`."""
         storage, groups, unfinished = self._storage, self._replica.core.groups, []
         self._pending = {p: self._pending_in(p) for p in self._partitions if p in groups}
         began_us, self._worked_us = self._steady_us(), 0
+        commits = self._commits()  # what is committed during the round must not prolong it
         self._state, self._slice_began_us = "rewriting", began_us
         for partition in self._partitions:
             if not is_requested and self._requested > self._finished:
                 return self._partitions[partition:]
-            if (group := groups.get(partition)) is None:
+            if (group := groups.get(partition)) is None or (
+                at_least is not None and partition not in at_least
+            ):
                 continue
             try:
-                stored = min(storage.load(partition).hard.commit, self._replica.commit_index(partition))
+                stored = min(storage.load(partition).hard.commit, commits[partition])
                 bound = min(stored, self.cuts.limit(partition, is_requested=is_requested))
                 forget_until_us = self._wall_us() - self._settings.deduplication_window_ms * 1000
                 run = Scavenge(
@@ -348,7 +354,7 @@ class Scavenger:
         """Pause once a slice is used up, for as long as the share of the loop requires."""
         now = self._steady_us()
         worked_us = now - self._slice_began_us
-        if worked_us < SLICE_US:
+        if worked_us < self._slice_us:
             return
         if (total := sum(self._commits().values())) != self._commit_sum:
             self._commit_sum, self._committed_at_us = total, now
@@ -356,8 +362,11 @@ class Scavenger:
         percent = self._percent
         if now - self._committed_at_us > _IDLE_US:
             percent = max(percent, RAISED_PERCENT)
-        await asyncio.sleep(min(_PAUSE_S_MAX, worked_us / 1e6 * (100 - percent) / percent))
+        pause_us = min(_PAUSE_US_MAX, worked_us * (100 - percent) // percent)
+        await asyncio.sleep(pause_us / 1e6)
         self._slice_began_us = self._steady_us()
+        late_us = max(0, self._slice_began_us - now - pause_us)
+        self._slice_us = min(SLICE_US_MAX, SLICE_US + late_us * percent // max(1, 100 - percent))
 
     def _obstacle(self) -> str:
         """Why nothing may be rewritten now; empty if there is no reason."""

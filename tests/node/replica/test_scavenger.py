@@ -238,6 +238,22 @@ async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
         assert pauses == pytest.approx([0.016, 0.004])
 
 
+async def test_slices_grow_when_a_busy_loop_prolongs_the_pauses(monkeypatch):
+    async with nodes(1, loop_percent=50) as cluster:
+        service, now = cluster.members["n1"].scavenger, [10**7]
+        service.stop()
+
+        async def sleep(seconds):
+            now[0] += round(seconds * 1e6) + 8000
+
+        with monkeypatch.context() as patch:
+            patch.setattr(service, "_steady_us", lambda: now[0])
+            patch.setattr(asyncio, "sleep", sleep)
+            service._slice_began_us = now[0] - scavenger.SLICE_US
+            await service._rest()
+        assert service._slice_us == scavenger.SLICE_US + 8000
+
+
 @pytest.mark.parametrize(("needed", "lags"), [(0.05, False), (0.3, True)])
 def test_rounds_do_not_keep_growing_when_work_needs_more_than_the_share(needed, lags):
     percent, window_us, shares = 10, 2_000_000, set()
