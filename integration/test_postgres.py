@@ -9,6 +9,7 @@ import signal
 import subprocess
 from pathlib import Path
 from random import Random
+from secrets import token_hex
 from typing import Any
 
 import asyncpg
@@ -20,6 +21,7 @@ from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_UNAVAILABLE
 from integration.harness import PATIENCE_S, Clusters, append_body, ask, faults, written_to
 from integration.test_command_line import ALLSOURCE, allsource
+from tests.storage.postgres.test_postgres_deletion import files_with, marked
 from tests.storage.postgres_server import PostgresServer
 
 SEED = 20260801
@@ -108,6 +110,26 @@ async def test_sql_shows_what_was_committed_also_after_kills(
     assert len({events for _, _, events in shown}) == 1
     assert [gapless for gapless, _ in tags] == [True] * 3
     assert len({numbers for _, numbers in tags}) == 1
+
+
+async def test_scavenging_removes_erased_data_from_the_tables_and_their_files(
+    clusters: Clusters, server: PostgresServer
+) -> None:
+    cluster = await clusters.start(3, storage={"backend": "postgres", "dsn": server.dsn})
+    gone, kept = token_hex(12), token_hex(12)
+    async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:
+        for stream, marker in (("erased", gone), ("deleted", gone), ("kept", kept)):
+            for event in marked(marker):
+                await client.append(stream, event)
+        assert "log" in files_with(server, gone)
+        await client.erase("erased")
+        await client.delete("deleted")
+        done = await asyncio.to_thread(allsource, "scavenge", "--wait", "--config", cluster.config)
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert files_with(server, gone) == set()
+        assert {"events", "log"} <= files_with(server, kept)
+        assert (await client.append("deleted", NewEvent.json("Again"))).streams[0].first_version == 4
+    assert await cluster.stop() == []
 
 
 async def test_sql_shows_the_newest_event_while_nobody_appends(

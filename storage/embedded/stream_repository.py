@@ -346,7 +346,8 @@ class EventStreamRepository(ABC):
     async def scavenge(self) -> ScavengeResult:
         """Apply the retention policies, and remove all deleted and erased data from the store's files.
 
-        Appends and reads continue meanwhile. Checkpoints and backups keep their copies.
+        Appends and reads continue meanwhile, except while PostgreSQL rewrites its table. Checkpoints and
+        backups keep their copies.
         """
         return await self._scavenger.run()
 

@@ -39,7 +39,14 @@ from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import DELETIONS, OWN, PARTITION_COUNT, EntityId, partition_of
+from allsource.storage.model.partition import (
+    DELETIONS,
+    OWN,
+    PARTITION_COUNT,
+    POLICY_STREAM,
+    EntityId,
+    partition_of,
+)
 from allsource.storage.model.subscriptions import Track
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting
@@ -72,7 +79,17 @@ _GAPLESS = f"""
         SELECT count(*), min(version), max(version)
         FROM (SELECT version FROM events WHERE stream_id = $1 ORDER BY version) AS versions) AS found
 """
-_NO_RECORD = f"NOT starts_with(stream_id, '{DELETIONS}')"
+_IS_LISTED = f"NOT starts_with(stream_id, '{DELETIONS}') AND stream_id <> '{POLICY_STREAM}'"
+"""The opposite of `partition.is_unlisted`."""
+_STATISTICS = f"""
+    SELECT partition_id, count(*), sum(events)::bigint, avg(events), max(events),
+           min(updated_at), max(updated_at)
+    FROM {STREAM_STATES}, LATERAL (
+        SELECT current_version + 1
+            - coalesce((convert_from(state, 'UTF8')::jsonb ->> 'first_version')::bigint, 1)
+    ) AS live (events)
+    WHERE partition_id = $1 AND {IS_LIVE} AND {_IS_LISTED} GROUP BY partition_id
+"""
 _LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
 _LAST_NUMBER = f"""
     SELECT greatest((SELECT tag_number FROM events WHERE tag = $2 ORDER BY tag_number DESC LIMIT 1),
@@ -233,7 +250,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         where = _Where()
         where.add("partition_id = {}", wanted.partition)
         if not wanted.records:
-            where.require(_NO_RECORD)
+            where.require(_IS_LISTED)
         where.begin("position", wanted.start, backward=wanted.backward)
         where.period("position", wanted.since_us, wanted.until_us)
         order = _order(wanted.backward)
@@ -303,7 +320,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
         where, order = _Where(IS_LIVE), "stream_id"
         if wanted.prefix[:1] != OWN:
-            where.require(_NO_RECORD)
+            where.require(_IS_LISTED)
         if wanted.partition is not None:
             where.add("partition_id = ANY (ARRAY[{}::integer])", wanted.partition)
             order = "partition_id, stream_id"
@@ -319,13 +336,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def count_streams(self) -> int:
         """How many streams there are."""
         rows = await self._pool.fetch(
-            f"SELECT count(*) FROM {STREAM_STATES} WHERE {IS_LIVE} AND {_NO_RECORD}"
+            f"SELECT count(*) FROM {STREAM_STATES} WHERE {IS_LIVE} AND {_IS_LISTED}"
         )
         return int(rows[0][0])
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
-        """The partition's row of the view `partition_stats`."""
-        rows = await self._pool.fetch("SELECT * FROM partition_stats WHERE partition_id = $1", partition)
+        """Like the view `partition_stats`, which counts the policies' stream until the first deletion."""
+        rows = await self._pool.fetch(_STATISTICS, partition)
         if not rows:
             return PartitionStats(partition, 0, 0, 0.0, 0, None, None)
         number, streams, events, average, largest, oldest, newest = rows[0]

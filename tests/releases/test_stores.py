@@ -129,6 +129,21 @@ async def test_a_postgres_repository_opens(commit, load_dump):
     await check_repository(f"{url}&schema=shop", Recorded(commit, "postgres-repository"))
 
 
+@pytest.mark.parametrize("commit", RELEASES)
+async def test_a_postgres_repository_can_be_deleted_from(commit, load_dump):
+    url = await load_dump(commit, "postgres-repository")
+    await execute(url, "CREATE VIEW public.report AS SELECT * FROM shop.partition_stats")
+    async with open_repository(f"{url}&schema=shop") as store:
+        first, *others = [info for info in await store.list_streams() if info.stream[0] != "$"]
+        await store.erase(first.stream)
+        for info in others:
+            await store.delete(info.stream)
+        await store.scavenge()
+        left = [event async for event in store.read_all() if event.stream[0] != "$"]
+    assert others
+    assert [(one.stream, one.erased) for one in left] == [(first.stream, True)] * first.current_version
+
+
 async def test_marks_of_format_2_are_kept(load_dump, tmp_path):
     url = await load_dump(FORMAT_2, "postgres-repository")
     for address in (f"{url}&schema=shop", f"rocksdb://{unpack(FORMAT_2, 'repository', tmp_path)}"):

@@ -20,7 +20,7 @@ LEFT JOIN LATERAL (
       AND m.name = '$deleted/' || left(encode(sha256(convert_to(s.stream_id, 'UTF8')), 'hex'), 32)
     LIMIT 1
 ) AS record ON true
-WHERE NOT starts_with(s.stream_id, '$deletions/');
+WHERE NOT starts_with(s.stream_id, '$deletions/') AND s.stream_id <> '$retention';
 COMMENT ON VIEW stream_states IS
     'Each stream with the effect of its deletions, which is the metadata of its newest deletion record.';
 
