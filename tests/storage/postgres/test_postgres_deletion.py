@@ -30,6 +30,7 @@ from allsource.storage.postgres.driver import connect, parse_target
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from tests.storage.contract import P
 from tests.storage.postgres.test_postgres_storage import InFlight, open_postgres, sql, wait_for
+from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.postgres_server import PostgresServer
 from tests.storage.repository_backend import Clock
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
@@ -397,6 +398,19 @@ async def test_scavenging_leaves_a_repositorys_erased_data_in_no_file(server, mo
         assert (await events.scavenge()).removed_bytes == 0
     assert files_with(server, erased) == files_with(server, deleted) == set()
     assert "events" in files_with(server, kept)
+
+
+async def test_a_repository_deletes_and_purges_behind_a_pooler(server):
+    marker = token_hex(12)
+    with pgbouncer(server, "transaction") as url:
+        async with Repository(f"{url}&schema=pooled") as events:
+            await events.append("a", marked(marker))
+            assert "events" in files_with(server, marker)
+            await events.delete("a")
+            await events.append("a", event())
+            await events.scavenge()
+            assert [one.version for one in await events.read_stream("a")] == [4]
+    assert files_with(server, marker) == set()
 
 
 def test_a_purge_leaves_a_nodes_erased_data_in_no_file(server):
