@@ -8,6 +8,9 @@ level  Appends incompressible events at a steady rate under `max_age`. After eac
        it kills that node and measures its restart. The deduplication window is a quarter of `max_age`.
 cost   Writers append as fast as they can, in alternating rounds: without a policy, and while retention
        deletes and scavenging removes what they have written. It prints their rates.
+
+Deleted data stays on disk for some seconds, whatever `max_age` is, so a short `--age` overstates the ratio
+of disk use to live data. The write buffer is small, because the write-ahead log grows to twice its size.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ async def running(options: argparse.Namespace) -> AsyncIterator[tuple[ClusterPro
             secret=secrets.token_hex(16),
             client_secret=secrets.token_hex(16),
             replication_factor=min(3, options.nodes),
-            storage={"backend": "rocksdb"},
+            storage={"backend": "rocksdb", "write_buffer_bytes": f"{options.buffer}MiB"},
             scavenge={"deduplication_window": f"{options.age * 250}ms"},
         )
         async with ClusterProcess(config) as cluster:
@@ -181,9 +184,10 @@ def main() -> None:
     for name, default, about in (
         ("nodes", 1, "nodes in the cluster"),
         ("size", 1024, "bytes in an event"),
-        ("age", 10, "level: max_age in seconds"),
+        ("buffer", 8, "storage.write_buffer_bytes in MiB"),
+        ("age", 12, "level: max_age in seconds"),
         ("turnovers", 10, "level: how many times the data is replaced"),
-        ("rate", 8000, "level: events per second"),
+        ("rate", 3000, "level: events per second"),
         ("rounds", 3, "cost: pairs of rounds"),
         ("seconds", 5, "cost: the length of a round"),
     ):

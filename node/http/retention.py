@@ -6,7 +6,6 @@ The version of the policies is the `ETag`. A `PUT` with `If-Match` changes nothi
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Callable
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -26,13 +25,11 @@ from allsource.node.retention.policies import authorize, change_policies, read_p
 from allsource.node.retention.service import Retention
 from allsource.storage.model.append import policy_request
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import InvalidRequest, NoOwner, Overloaded, WrongExpectedVersion
+from allsource.storage.model.errors import NoOwner, Overloaded, WrongExpectedVersion
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
 from allsource.storage.model.retention import POLICIES_MAX, Policies, changed_prefixes, policies_of
 
-_ETAG = re.compile(r'(?:W/)?"([0-9]{1,19})"')
-"""A proxy that compresses the response makes the tag weak."""
 _Limit = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 
 
@@ -88,17 +85,17 @@ def retention_routes(
     async def put(request: web.Request) -> web.Response:
         query, caller = Query(request, "dry_run"), caller_of(request)
         is_dry = not query.choice("dry_run", "false", "true")
-        submit, expected = within(service.submit, query.timeout_ms(limits)), _if_match(request)
+        submit = within(service.submit, query.timeout_ms(limits))
         body = (await read_body(request, SIGNED_BYTES_MAX)).decoded(PolicyList)
         policies = policies_of(map(msgspec.structs.asdict, body.policies))
         while True:
             old, version = await read_policies(submit)
             caller.check_again()
-            if expected not in (None, version):
+            if not _matches(request, version):
                 authorize(caller.user, [])
                 raise PreconditionFailed(
-                    f"the policies have version {version}, not {expected}; nothing was changed. Read them"
-                    " again, and repeat the change"
+                    f'If-Match is not the current ETag, "{version}" with its quotes; nothing was changed.'
+                    " Read the policies again, and repeat the change"
                 )
             if is_dry:
                 prefixes = changed_prefixes(old, policies)
@@ -129,13 +126,10 @@ def retention_routes(
     return [web.get("/v1/retention", get), web.put("/v1/retention", put)]
 
 
-def _if_match(request: web.Request) -> int | None:
-    given = ", ".join(request.headers.getall("If-Match", ("*",))).strip()
-    if given == "*":
-        return None
-    if found := _ETAG.fullmatch(given):
-        return int(found[1])
-    raise InvalidRequest('If-Match must be the ETag of GET /v1/retention with its quotes, such as "3"')
+def _matches(request: web.Request, version: int) -> bool:
+    """Whether `If-Match` allows this version. A proxy that compresses responses makes the tag weak."""
+    tags = ",".join(request.headers.getall("If-Match", ("*",))).split(",")
+    return any(tag.strip() in ("*", f'"{version}"', f'W/"{version}"') for tag in tags)
 
 
 def _respond(request: web.Request, policies: Policies, version: int, **more: Any) -> web.Response:

@@ -26,7 +26,7 @@ _IF_MATCH = Parameter(
     "If-Match",
     "header",
     "The `ETag` of the policies that the request replaces.",
-    {"type": "string", "pattern": r'^(\*|(W/)?"[0-9]{1,19}")$'},
+    {"type": "string"},
 )
 
 RETENTION = {
