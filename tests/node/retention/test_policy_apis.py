@@ -186,3 +186,15 @@ def test_the_command_shows_asks_sets_and_removes(node, capsys, monkeypatch):
     assert (status, "3 events" in said) == (2, True)
     assert command("remove metrics-")[0] == command("remove metrics-1")[0] == 0
     assert policies() == []
+
+
+def test_status_names_the_group_that_holds_retention_back(node, capsys, monkeypatch):
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+    with node.blocking_client() as client:
+        client.group("billing").pause()
+        client.set_retention([METRICS])
+        asyncio.run(eventually(lambda: asyncio.to_thread(lambda: client.cluster()["retention_holds"])))
+    assert run(["status", "--node", node.address]) == 0
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("RETENTION")]
+    assert "'billing'" in line
+    assert " 3 " in line
