@@ -80,12 +80,23 @@ async def test_tags_and_marks(names: dict[str, Any]) -> None:
 
 
 async def test_subscribing(names: dict[str, Any]) -> None:
-    (snippet,) = snippets("subscriptions")
+    snippet, _ = snippets("subscriptions")
     await names["client"].append("order-1", [NewEvent.json(name) for name in ("Paid", "Sent", "Paid")])
     names["cursor"] = ""
     for version in (1, 3):
         await run(replaced(snippet, {"...": "cursor = events.cursor; break"}), names)
         assert names["event"].version == version
+
+
+async def test_receiving_notices(names: dict[str, Any]) -> None:
+    _, snippet = snippets("subscriptions")
+    await names["client"].append("customer-1", [NewEvent.json("Noted") for _ in range(3)])
+    await names["client"].truncate("customer-1", 3)
+    seen = []
+    names["apply"] = lambda event: seen.append(event.version)
+    names["purge"] = lambda stream, before, erased: seen.append((stream, before))
+    await run(replaced(snippet, {"notice.erased)": "notice.erased); break"}), names)
+    assert seen == [3, ("customer-1", 3)]
 
 
 async def consume(consumer: Any, client: Client, group: str) -> None:

@@ -11,7 +11,7 @@ FULL = (
     # The long simulation
     "tests/simulation/test_mutants.py::",
     "tests/simulation/test_simulation.py::test_schedules_hold[[][!0]",
-    "tests/simulation/test_simulation.py::test_schedules_with_deletion_*[[]deletion",
+    "tests/simulation/test_simulation.py::test_schedules_with_deletion_send_clip_and_truncate_for_gaps[[]deletion",
     # Clusters of real processes
     "integration/",
     "tests/releases/test_stores.py::test_a_killed_format_1_cluster",

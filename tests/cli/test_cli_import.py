@@ -134,14 +134,14 @@ def test_an_export_without_a_node_creates_and_changes_no_file(tmp_path, monkeypa
 
 
 def test_an_export_that_fails_before_its_first_event_creates_and_changes_no_file(cli, monkeypatch):
-    def fail(events):
+    def fail(event):
         raise Unavailable("gone")
 
     cli.load(lines(event(1), event(2)))
     new, old = cli.file.with_name("new"), cli.file.with_name("old")
     assert cli("export", old)[0] == 0
     old.write_bytes(torn := old.read_bytes()[:-5])
-    monkeypatch.setattr("allsource.cli.transfer.export._lines", fail)
+    monkeypatch.setattr("allsource.cli.transfer.export.event_bytes", fail)
     assert [cli("export", file)[0] for file in (new, old)] == [1, 1]
     assert (new.exists(), old.read_bytes()) == (False, torn)
 
