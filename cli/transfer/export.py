@@ -292,8 +292,8 @@ class Export:
         try:
             async with reporting_outages(events):
                 async for exported, cursor in self._batches(events, now):
-                    text = b"".join(map(event_bytes, exported))
-                    sink.write(text)
+                    if text := b"".join(map(event_bytes, exported)):
+                        sink.write(text)
                     size += len(text)
                     self._count += len(exported)
                     continues = now.missing(cursor) > 0
