@@ -334,13 +334,18 @@ class Leadership:
         is_large = from_disk or progress.inflight_bytes + log.size_at(first) > self._config.append_bytes_max
         if is_large and not self._environment.has_room(progress.node, partition, from_disk=from_disk):
             return None
+        bytes_max = self._config.append_bytes_max
         if not self._environment.may_send(partition, now, from_disk=from_disk):
-            return None
+            # A rejected probe may have used up the catch-up rate. If the next one waited, this leader could
+            # step down before it finds the match, and so could each successor (rule 23).
+            if not (from_disk and progress.was_rejected):
+                return None
+            bytes_max = 0  # one record
         prev_term = log.term_at(first - 1)
         assert prev_term is not None, "a follower's next index is never past the log's end + 1"
         size, last_sent = 0, first - 1
         if from_disk:
-            entries, records = [], log.records(first, last, self._config.append_bytes_max)
+            entries, records = [], log.records(first, last, bytes_max)
             size = sum(map(len, records))
             progress.fetched = last_sent = indexes_of(records[-1])[1]
         else:

@@ -43,6 +43,7 @@ class Progress:
     * `fetched`: the last entry that was read from disk for it.
     * `moved_us`: when a response or a heartbeat last showed that its log grew.
     * `waits`: sending to it is paused.
+    * `was_rejected`: it rejected a probe that had entries from disk, and the next probe is not sent yet.
     * `inflight_bytes`: the bytes of entries in flight to it.
     """
 
@@ -61,11 +62,13 @@ class Progress:
         "probe_sent_us",
         "state",
         "waits",
+        "was_rejected",
     )
 
     def __init__(self, node: str, next_index: int, now: int) -> None:
         self.node = node
         self.waits = False
+        self.was_rejected = False
         self.match = 0
         self.arrived = 0
         self.fetched = 0
@@ -92,6 +95,7 @@ class Progress:
         """Record that entries up to `last_index` (`size` bytes), or a probe, were sent."""
         if self.state == PROBE:
             self.probe_sent_us = now
+            self.was_rejected = False
             self.inflight_bytes = size  # one entry may be megabytes, which take time to send
             return
         if last_index >= self.next:
@@ -113,6 +117,7 @@ class Progress:
             self.next = self.match + 1
         if self.state == PROBE and index == self.match:
             self.state = REPLICATE
+            self.was_rejected = False
             self._window_size = FIRST_WINDOW
             self.probe_sent_us = None
             self.inflight_bytes = 0
@@ -129,6 +134,7 @@ class Progress:
         """
         if prev_index != self.next - 1 if self.state == PROBE else not self.match < prev_index < self.next:
             return False
+        self.was_rejected = self.state == PROBE and self.fetched > prev_index
         self.probe(min(next_index, self.next))
         return True
 

@@ -58,6 +58,11 @@ def test_a_node_that_gets_votes_but_no_heartbeats_does_not_keep_a_majority_from_
     assert not outcome.failed, describe_failure(outcome)
 
 
+def test_rejected_probes_that_use_up_the_catch_up_rate_do_not_prevent_every_commit() -> None:
+    (outcome,) = run_many(range(1516, 1517), theme="deletion")
+    assert not outcome.failed, describe_failure(outcome, theme="deletion")
+
+
 def test_a_read_confirmed_just_before_its_replica_is_replaced_is_not_served_by_the_new_one() -> None:
     """Guards against a bug in the simulation's model service. The real service does not have it."""
     outcome = run_seed(2405818)
