@@ -10,7 +10,6 @@ This module needs pyarrow, so it is imported only for `--format parquet`.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from itertools import groupby
@@ -24,11 +23,11 @@ import pyarrow.parquet as pq
 
 from allsource.cli.transfer.lines import Header
 from allsource.client import Event, InvalidRequest
+from allsource.storage.files.durable import fsync, fsync_directory
 from allsource.storage.model.events import JSON
 from allsource.storage.model.json_text import check_json
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.times import rfc3339
-from allsource.storage.platform import IS_POSIX
 
 SECTION_BYTES = 128 << 20
 """The approximate memory of the events that are collected before they are written."""
@@ -118,7 +117,7 @@ class Dataset:
             folder = self._directory / f"day={rfc3339(day * _DAY_US)[:10]}"
             folder.mkdir(exist_ok=True)
             self._write(table_of(events), section, folder / f"part-{section.number:06d}.parquet")
-        _sync(self._directory)
+        fsync_directory(self._directory)
         self.last, self._events, self._size = section, [], 0
 
     def _write(self, table: pa.Table, section: Section, path: Path) -> None:
@@ -127,9 +126,9 @@ class Dataset:
         with unfinished.open("wb") as file:
             pq.write_table(table, file, row_group_size=_ROW_GROUP_EVENTS, compression="zstd")
             file.flush()
-            os.fsync(file.fileno())
+            fsync(file.fileno())
         unfinished.replace(path)
-        _sync(path.parent)
+        fsync_directory(path.parent)
 
 
 def _section_in(path: Path) -> Section:
@@ -139,15 +138,6 @@ def _section_in(path: Path) -> Section:
         raise InvalidRequest(
             f"{path} is corrupt, or another program wrote it; export into a new directory"
         ) from None
-
-
-def _sync(directory: Path) -> None:
-    if IS_POSIX:  # Windows cannot open a directory
-        descriptor = os.open(directory, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
 
 
 def table_of(events: Sequence[Event]) -> pa.Table:
