@@ -20,6 +20,7 @@ Modules
     retention_sizes measures the streams under a prefix, for `max_bytes`
     priority       which appends a nearly full disk still accepts
     answers        the result types of public calls
+    pages          reads of events, and the pages that they return
     entry          the log record: one batch of appends
     log            the value types of a partition's log: writes, hard state and index rows
     writes         merges several writes to one partition
