@@ -24,6 +24,7 @@ nav:
       - Performance: performance.md
   - Guides:
       - Append events: guides/appending.md
+      - Append and scan in bulk: guides/bulk.md
       - Read events: guides/reading.md
       - Tags and marks: guides/tags-and-marks.md
       - Subscriptions: guides/subscriptions.md

@@ -45,6 +45,7 @@ from allsource.storage.model.answers import (
     StreamAppend,
     StreamInfo,
 )
+from allsource.storage.model.batches import EventBatch, StoredBatch
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -93,6 +94,7 @@ __all__ = [
     "Context",
     "DiskFull",
     "Event",
+    "EventBatch",
     "EventIdConflict",
     "EventsDeleted",
     "GroupFailure",
@@ -121,6 +123,7 @@ __all__ = [
     "RetentionPolicy",
     "ShuttingDown",
     "SqliteTable",
+    "StoredBatch",
     "StreamAppend",
     "StreamDeleted",
     "StreamEvents",

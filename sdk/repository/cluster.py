@@ -23,9 +23,9 @@ from allsource.storage.model.append import (
     check_marks,
     partition_of_append,
 )
-from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
-from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.events import Event
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import EntityId
@@ -116,7 +116,7 @@ class ClusterRepository(EventStreamRepository):
     # -- appending
 
     async def _append_checked(
-        self, request: AppendRequest, events: Sequence[Sequence[NewEvent]]
+        self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
         partition = partition_of_append(request, self.partition_count)
         # The leader validates everything, but numbers that a message cannot hold never reach it.

@@ -46,7 +46,8 @@ from allsource.storage.model.append import (
     partition_of_append,
 )
 from allsource.storage.model.arguments import is_deprecated_zero, shown
-from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.batches import rows_of
+from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -57,7 +58,7 @@ from allsource.storage.model.errors import (
     Unavailable,
     overtaken,
 )
-from allsource.storage.model.events import Event, Events, NewEvent, as_events, new_event_id
+from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
@@ -247,7 +248,7 @@ class EventStreamRepository(ABC):
         self, argument: str, parts: Sequence[Any], expected_tag: int | None, marks: Iterable[Mark]
     ) -> AppendResult:
         request = append_request(argument, parts, expected_tag, marks, compress=self._compresses)
-        return await self._append_checked(request, [as_events(events) for _, events, _ in parts])
+        return await self._append_checked(request, [rows_of(events) for _, events, _ in parts])
 
     async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
         """Move marks of a partition atomically and durably. Raises `MarkRefused`."""
@@ -255,7 +256,7 @@ class EventStreamRepository(ABC):
         return await self._append_checked(append_request("appends", (), None, marks, partition), ())
 
     async def _append_checked(
-        self, request: AppendRequest, events: Sequence[Sequence[NewEvent]]
+        self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
         partition = partition_of_append(request, self.partition_count)
         if partition == self.partition_count:  # at most a format-1 stream, which was hashed like any name

@@ -10,6 +10,7 @@ Modules
     times          conversion between microseconds and `datetime`
     printable      escapes untrusted text for terminals
     chunks         packed, optionally compressed events, as they are sent and stored
+    batches        `EventBatch`: events as columns, for bulk appends and scans
     blobs          deprecated predecessors of the functions in `chunks`
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers

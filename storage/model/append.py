@@ -38,6 +38,7 @@ import msgspec
 from allsource.config import compat
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import NUMBER_MAX, shown
+from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import (
     CheckedEvents,
     Chunk,
@@ -62,7 +63,7 @@ from allsource.storage.model.errors import (
     WrongExpectedTag,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import JSON, SAME_ID, Events, NewEvent, as_events, too_many_events
+from allsource.storage.model.events import JSON, SAME_ID, Events, too_many_events
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import new_tuple
@@ -182,7 +183,7 @@ def append_part(
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
     if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
         check_own_stream(stream, expected)
-    chunks = pack_chunks(as_events(events), compress=compress)
+    chunks = pack_chunks(rows_of(events), compress=compress)
     return new_tuple(AppendPart, (stream, expected, chunks))
 
 
@@ -330,7 +331,7 @@ def check_append(
     limits: AppendLimits,
     *,
     own: bool = False,
-    events: Sequence[Sequence[NewEvent]] | None = None,
+    events: Sequence[Sequence[PackedEvent]] | None = None,
 ) -> list[CheckedEvents]:
     """Validate a request, and return a summary of each part's events.
 

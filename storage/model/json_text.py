@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections import Counter
+from collections import Counter, deque
+from collections.abc import Sequence
 from contextlib import suppress
 from math import isfinite
 from typing import Any, NoReturn
@@ -132,6 +133,17 @@ def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
         _skip(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         _parse(raw, what, _LENIENT, first_line)  # locates the error, and accepts escaped lone surrogates
+
+
+def all_json(texts: Sequence[bytes]) -> bool:
+    """Whether all texts pass the quick test of `check_json`, which has the last word if they do not."""
+    try:
+        if not all(map(bytes.isascii, texts)):
+            deque(map(bytes.decode, texts), 0)
+        deque(map(_skip, texts), 0)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return False
+    return True
 
 
 def parse_json(raw: bytes, what: str) -> Any:

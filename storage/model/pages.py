@@ -7,14 +7,15 @@ engine (`storage.reading`) builds the pages, and the native protocol sends both 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from msgspec import Raw
 
 from allsource.config import compat
 from allsource.storage.model.answers import Removals
-from allsource.storage.model.chunks import PLAIN, Chunk, decode_chunk, unpack_chunk
+from allsource.storage.model.batches import Origin, StoredBatch
+from allsource.storage.model.chunks import PLAIN, Chunk, PackedEvent, decode_chunk, unpack_chunk
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import Natural, new_tuple, pack
 
@@ -221,6 +222,16 @@ class PartitionPage(NamedTuple):
         """The page's events in reading order (descending if the read was backward)."""
         return _events(self.runs, self.partition, self.forward)
 
+    def batch(self) -> StoredBatch:
+        """The same events as columns, without an object for each event."""
+        if not self.forward:
+            return StoredBatch.of_events(self.events())
+        rows: list[PackedEvent] = []
+        for _, _, _, _, _, skip, take, chunk in self.runs:
+            found = unpack_chunk(chunk)
+            rows += found if take == len(found) else found[skip : skip + take]
+        return StoredBatch(rows, partial(_origins, self.runs, self.partition))
+
     @property
     def chunks(self) -> tuple[Run, ...]:
         """Deprecated: `runs`."""
@@ -249,6 +260,13 @@ class TagPage(NamedTuple):
     def events(self) -> list[Event]:
         """The events of its runs in reading order (descending if the read was backward)."""
         return _events(self.runs, self.partition, self.forward)
+
+
+def _origins(runs: Sequence[Run], partition: int) -> list[Origin]:
+    return [
+        Origin(take, stream, version + skip, partition, position + skip, time_us, number and number + skip)
+        for stream, version, position, number, time_us, skip, take, _ in runs
+    ]
 
 
 def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:

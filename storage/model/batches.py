@@ -1,0 +1,388 @@
+"""Events as columns, for bulk appends and scans: `EventBatch`, and `StoredBatch` from a page.
+
+A batch is packed into the same chunks as a list of `NewEvent`, so nodes and readers cannot tell them apart.
+It saves the object and the Python call for each event: every check runs over a whole column in C. Only a
+column that fails such a check is examined row by row, to convert its values or to name the bad row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from functools import cached_property
+from hashlib import blake2b
+from itertools import chain, compress, islice, repeat
+from operator import itemgetter
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar, overload
+from uuid import UUID
+
+from allsource.storage.model.arguments import shown
+from allsource.storage.model.chunks import PackedEvent
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import (
+    BINARY,
+    JSON,
+    Event,
+    Events,
+    NewEvent,
+    as_events,
+    check_event_type,
+    new_event_id,
+)
+from allsource.storage.model.json_text import all_json, check_json, json_of
+from allsource.storage.model.packing import new_tuple
+
+_Value = TypeVar("_Value")
+_Bytes = bytes | bytearray | memoryview
+
+
+class EventBatch(Sequence[NewEvent]):
+    """Events to append, as columns of equal length. The constructor copies and validates the columns, and
+    raises `InvalidRequest` with the number of a bad row.
+
+    A column is any ordered iterable, or an Arrow or NumPy array. `types`, `metadata` and `encoding` can
+    also be one value for all rows. The values are those of `NewEvent`: `data` holds JSON in UTF-8, or any
+    bytes with `encoding=BINARY`. None in `metadata` means no metadata.
+
+    The first event gets the id `id`, by default a new one, and the other ids are derived from it. Appending
+    the batch again, or an equal batch with the same `id`, is therefore idempotent. Events that already have
+    ids take them from the column `ids`.
+
+    A batch is immutable. An index gives a `NewEvent`, and a slice gives a batch with the same ids.
+    """
+
+    ids: tuple[bytes, ...]
+    types: tuple[str, ...]
+    data: tuple[bytes, ...]
+    metadata: tuple[bytes, ...]
+    encodings: tuple[int, ...]
+
+    _COLUMNS: tuple[str, ...] = ("ids", "types", "data", "metadata", "encodings")
+
+    def __init__(
+        self,
+        types: str | Iterable[str],
+        data: Iterable[_Bytes],
+        metadata: _Bytes | Iterable[_Bytes | None] | None = None,
+        *,
+        encoding: int | Iterable[int] = JSON,
+        id: UUID | bytes | None = None,
+        ids: Iterable[UUID | bytes] | None = None,
+    ) -> None:
+        values = _bytes_column("data", _column("data", data), _data)
+        count = len(values)
+        encodings = _encodings(encoding, count)
+        texts = [one == JSON for one in encodings] if BINARY in encodings else None
+        if not all_json(values if texts is None else tuple(compress(values, texts))):
+            for row in compress(range(count), texts or repeat(True)):
+                check_json(values[row], f"data[{row}]")
+        vars(self).update(
+            types=_types(types, count),
+            data=values,
+            metadata=_metadata_column(metadata, count),
+            encodings=encodings,
+            ids=_ids(id, ids, count),
+        )
+
+    @staticmethod
+    def json(
+        types: str | Iterable[str],
+        data: Iterable[Any],
+        metadata: Iterable[Any] | None = None,
+        *,
+        id: UUID | bytes | None = None,
+        ids: Iterable[UUID | bytes] | None = None,
+    ) -> EventBatch:
+        """Create a batch from columns of JSON values, which are encoded as by `NewEvent.json`."""
+        texts = _converted("data", _column("data", data), json_of)
+        if metadata is not None:
+            metadata = _converted("metadata", _column("metadata", metadata, len(texts)), _json_metadata)
+        return EventBatch(types, texts, metadata, id=id, ids=ids)
+
+    @classmethod
+    def _of_columns(cls, columns: Iterable[tuple[Any, ...]]) -> Self:
+        """Create a batch from valid columns, in the order of `_COLUMNS`."""
+        batch = object.__new__(cls)
+        vars(batch).update(zip(cls._COLUMNS, columns, strict=False))
+        return batch
+
+    def with_new_ids(self, id: UUID | bytes | None = None) -> EventBatch:
+        """The same events with ids that are derived from `id`, by default a new one."""
+        return EventBatch._of_columns((_ids(id, None, len(self)), *self._new_columns()[1:]))
+
+    def _new_columns(self) -> tuple[tuple[Any, ...], ...]:
+        return self.ids, self.types, self.data, self.metadata, self.encodings
+
+    def __len__(self) -> int:
+        return len(self.data)
+
+    def __iter__(self) -> Iterator[NewEvent]:
+        return map(new_tuple, repeat(NewEvent), zip(*self._new_columns(), strict=True))
+
+    @overload
+    def __getitem__(self, index: int) -> NewEvent: ...
+    @overload
+    def __getitem__(self, index: slice) -> Self: ...
+    def __getitem__(self, index: int | slice) -> NewEvent | Self:
+        if isinstance(index, slice):
+            return self._of_columns([getattr(self, name)[index] for name in self._COLUMNS])
+        return new_tuple(NewEvent, [column[index] for column in self._new_columns()])
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, EventBatch) and self._new_columns() == other._new_columns()
+
+    def __hash__(self) -> int:
+        return hash(self.ids)
+
+    def __setattr__(self, name: str, value: object) -> NoReturn:
+        raise AttributeError(f"cannot set {name!r}: a batch is immutable; create a new EventBatch")
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {len(self)} events>"
+
+
+def rows_of(events: Events) -> Sequence[PackedEvent]:
+    """The events of an append in packed field order. Raises `InvalidRequest` for other values."""
+    if type(events) is NewEvent:
+        return (events,)
+    if type(events) is not list and isinstance(events, EventBatch) and events.data:
+        return list(zip(*events._new_columns(), strict=True))
+    return as_events(events)
+
+
+# -- stored events
+
+
+class Origin(NamedTuple):
+    """Where `count` consecutive events of one stream are stored. The numbers are those of the first."""
+
+    count: int  # type: ignore[assignment]  # a field, not tuple.count
+    stream: str
+    version: int
+    partition: int
+    position: int
+    timestamp_us: int
+    tag_number: int
+
+
+class StoredBatch(EventBatch):
+    """Stored events as columns, with a column for each field of `Event`. `types` and `data` are built at
+    once, and the other columns on first use.
+
+    Appending it copies the events with their ids. Erased events stay erased.
+    """
+
+    _rows: Sequence[PackedEvent]
+    _find_origins: Callable[[], Sequence[Origin]]
+
+    _COLUMNS = (
+        *("streams", "versions", "partitions", "positions", "timestamps_us"),
+        *EventBatch._COLUMNS,
+        "tag_numbers",
+    )
+
+    def __init__(self, rows: Sequence[PackedEvent], origins: Callable[[], Sequence[Origin]]) -> None:
+        """`origins` describes the `rows` in their order. It is called if a column needs it."""
+        vars(self).update(_rows=rows, _find_origins=origins)
+        vars(self).update(types=self._field(1), data=self._field(2))
+
+    @classmethod
+    def of_events(cls, events: Sequence[Event]) -> StoredBatch:
+        """The columns of events that a read or a subscription has returned."""
+        return cls._of_columns(zip(*events, strict=True) if events else repeat(()))
+
+    @cached_property
+    def ids(self) -> tuple[bytes, ...]:  # type: ignore[override]
+        return self._field(0)
+
+    @cached_property
+    def metadata(self) -> tuple[bytes, ...]:  # type: ignore[override]
+        return self._field(3)
+
+    @cached_property
+    def encodings(self) -> tuple[int, ...]:  # type: ignore[override]
+        return self._field(4)
+
+    @cached_property
+    def erased(self) -> tuple[bool, ...]:
+        """`Event.erased` of each event."""
+        rows = zip(self.data, self.metadata, self.encodings, strict=True)
+        return tuple([not data and not metadata and encoding == JSON for data, metadata, encoding in rows])
+
+    @cached_property
+    def streams(self) -> tuple[str, ...]:
+        return self._spread(lambda run: repeat(run.stream, run.count))
+
+    @cached_property
+    def versions(self) -> tuple[int, ...]:
+        return self._spread(lambda run: range(run.version, run.version + run.count))
+
+    @cached_property
+    def partitions(self) -> tuple[int, ...]:
+        return self._spread(lambda run: repeat(run.partition, run.count))
+
+    @cached_property
+    def positions(self) -> tuple[int, ...]:
+        return self._spread(lambda run: range(run.position, run.position + run.count))
+
+    @cached_property
+    def timestamps_us(self) -> tuple[int, ...]:
+        return self._spread(lambda run: repeat(run.timestamp_us, run.count))
+
+    @cached_property
+    def tag_numbers(self) -> tuple[int, ...]:
+        return self._spread(
+            lambda run: (
+                range(run.tag_number, run.tag_number + run.count)
+                if run.tag_number
+                else repeat(0, run.count)
+            )
+        )
+
+    @cached_property
+    def _origins(self) -> Sequence[Origin]:
+        return self._find_origins()
+
+    def _field(self, number: int) -> tuple[Any, ...]:
+        return tuple(map(itemgetter(number), self._rows))
+
+    def _spread(self, values: Callable[[Origin], Iterable[_Value]]) -> tuple[_Value, ...]:
+        return tuple(chain.from_iterable(map(values, self._origins)))
+
+
+# -- ids
+
+_LAST_BYTES = [bytes([byte]) for byte in range(256)]
+
+
+def derived_ids(first: bytes, count: int) -> tuple[bytes, ...]:
+    """The ids of a batch whose first event has the id `first`. A retry depends on this function, so its
+    results must never change.
+
+    Each other id has the first 7 bytes of `first` (a UUIDv7's time and version), 62 bits of a hash of
+    `first` and `row // 256`, and `row % 256`. The hash keeps the batches of consecutive ids apart. The
+    shared bytes make the ids cheap to compute and to compress.
+    """
+    ids: list[bytes] = []
+    for start in range(0, count, 256):
+        digest = blake2b(first + (start // 256).to_bytes(8), digest_size=8).digest()
+        prefix = first[:7] + digest[:1] + bytes([digest[1] & 0x3F | 0x80]) + digest[2:]
+        ids += [prefix + last for last in _LAST_BYTES[: count - start]]
+    if ids:
+        ids[0] = first
+    return tuple(ids)
+
+
+def _ids(first: object, given: object, count: int) -> tuple[bytes, ...]:
+    if given is None:
+        return derived_ids(new_event_id() if first is None else _id(first, "id"), count)
+    if first is not None:
+        raise InvalidRequest("give id, from which all ids are derived, or the column ids, not both")
+    ids = _column("ids", given, count)
+    if set(map(type, ids)) != {bytes} or set(map(len, ids)) != {16}:
+        ids = _converted("ids", ids, _id)
+    if len(set(ids)) != count:
+        rows: dict[bytes, int] = {}
+        for row, one in enumerate(ids):
+            if rows.setdefault(one, row) != row:
+                raise InvalidRequest(f"ids[{row}] repeats ids[{rows[one]}]: each event needs its own id")
+    return ids
+
+
+# -- columns
+
+
+def _column(name: str, given: Any, count: int | None = None) -> tuple[Any, ...]:
+    """Copy a column. `count` is the length of `data`, which bounds an endless iterator."""
+    if type(given) is not list and type(given) is not tuple:
+        if isinstance(given, str | _Bytes | Mapping | Set) or not isinstance(given, Iterable):
+            raise InvalidRequest(f"{name} must be a list with a value for each event, not {shown(given)}")
+        if to_list := getattr(given, "to_pylist", None) or getattr(given, "tolist", None):
+            return _column(name, to_list(), count)  # iterating would give the library's own scalars
+        if count is not None:
+            given = islice(given, count + 1)
+    column = tuple(given)
+    if count is not None and len(column) != count:
+        found = f"more than {count}" if isinstance(given, islice) and len(column) > count else len(column)
+        raise InvalidRequest(f"data has {count} rows, but {name} has {found}: columns must be equally long")
+    return column
+
+
+def _converted(
+    name: str, column: Iterable[Any], convert: Callable[[Any, str], _Value]
+) -> tuple[_Value, ...]:
+    return tuple([convert(value, f"{name}[{row}]") for row, value in enumerate(column)])
+
+
+def _bytes_column(
+    name: str, column: tuple[Any, ...], convert: Callable[[Any, str], bytes]
+) -> tuple[bytes, ...]:
+    return column if set(map(type, column)) == {bytes} else _converted(name, column, convert)
+
+
+def _metadata_column(given: object, count: int) -> tuple[bytes, ...]:
+    if given is None or isinstance(given, _Bytes):
+        return (_metadata(given, "metadata"),) * count
+    return _bytes_column("metadata", _column("metadata", given, count), _metadata)
+
+
+def _types(given: object, count: int) -> tuple[str, ...]:
+    if isinstance(given, str):
+        return (_type(given, "types"),) * count
+    types = _column("types", given, count)
+    if set(map(type, types)) == {str}:
+        try:
+            for one in set(types):
+                check_event_type(one)
+            return types
+        except InvalidRequest:
+            pass
+    return _converted("types", types, _type)
+
+
+def _encodings(given: object, count: int) -> tuple[int, ...]:
+    if isinstance(given, str | _Bytes) or not isinstance(given, Iterable):
+        return (_encoding(given, "encoding"),) * count
+    encodings = _column("encoding", given, count)
+    if set(map(type, encodings)) == {int} and set(encodings) <= {JSON, BINARY}:
+        return encodings
+    return _converted("encoding", encodings, _encoding)
+
+
+# -- values
+
+
+def _type(value: Any, name: str) -> str:
+    try:
+        check_event_type(value)
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{name} is {shown(value)}: {error.message}") from None
+    return str.__str__(value)  # the plain string in an enum member
+
+
+def _data(value: object, name: str) -> bytes:
+    if not isinstance(value, _Bytes):
+        raise InvalidRequest(
+            f"{name} must be bytes, not {shown(value)}; encode JSON text, or pass values to EventBatch.json"
+        )
+    return bytes(value)
+
+
+def _metadata(value: object, name: str) -> bytes:
+    return b"" if value is None else _data(value, name)
+
+
+def _json_metadata(value: object, name: str) -> bytes:
+    return b"" if value is None else json_of(value, name)
+
+
+def _encoding(value: object, name: str) -> int:
+    if type(value) is not int or value not in (JSON, BINARY):
+        raise InvalidRequest(f"{name} must be JSON (0) or BINARY (1), not {shown(value)}")
+    return value
+
+
+def _id(value: object, name: str) -> bytes:
+    raw = value.bytes if isinstance(value, UUID) else bytes(value) if isinstance(value, _Bytes) else b""
+    if len(raw) != 16:
+        raise InvalidRequest(f"{name} must be a uuid.UUID or its 16 bytes, not {shown(value)}")
+    return raw
