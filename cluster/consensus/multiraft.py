@@ -368,7 +368,7 @@ class MultiRaft:
                 group.tick(now)
         self._rounds.retry(now)
         self._deadline = min(
-            self._beat_due,
+            self._rounds.next_deadline(self._beat_due),
             self._notice_due,
             self.detector.next_deadline(),
             min([group.deadline for group in self.groups.values()], default=NEVER),
@@ -706,6 +706,7 @@ class MultiRaft:
             for peer, question in self._rounds.begin(now):
                 if self.reaches(peer):  # a peer that is down cannot reply
                     self._send(peer, question)
+            self._deadline = self._rounds.next_deadline(self._deadline)
             ready.reads = self._rounds.take_results()
         if self._changes or self._damaged:
             ready.changes += self._changes

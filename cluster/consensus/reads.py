@@ -6,6 +6,10 @@ No clock-based lease is used (rule 14). Every attempt has its own round number, 
 confirm a newer read (etcd #20418). This also holds across restarts: round numbers start at `incarnation <<
 32`, and a reply names the term that it confirms (rule 34).
 
+While rounds follow each other closely, a round is *thrifty*: it asks only the peers that completed the last
+one, which halves the messages among three replicas. If they do not reply within `THRIFTY_US`, the next
+attempt asks all voters.
+
 Invariant: a read is confirmed only by a majority of its group's voters that were in the leader's term after
 the read arrived, and it sees at least the commit index from when its round began.
 """
@@ -13,7 +17,8 @@ the read arrived, and it sees at least the commit index from when its round bega
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import NamedTuple
 
 from msgspec import field
@@ -21,12 +26,18 @@ from msgspec import field
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.messages import Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.quorum import has_majority
-from allsource.cluster.membership.replica_names import replica_name
+from allsource.cluster.membership.replica_names import node_of, replica_name
+from allsource.storage.model.entry import Configuration
 from allsource.storage.model.structs import NativeStruct
 
 ROUNDS_MAX = 2
 """The most rounds in flight, not counting overdue ones. Reads that arrive meanwhile share the next
 round."""
+
+THRIFTY_US = 10_000
+"""The timeout of a thrifty round, and the most time since the start of the round whose peers it asks."""
+ASK_ALL_EVERY = 32
+"""Every so many rounds ask all voters, to find the fastest peers again."""
 
 INCARNATION_SHIFT = 32
 """Each start of a node has 2**32 round numbers of its own."""
@@ -63,6 +74,7 @@ class _Round(NativeStruct):
     sent_us: int
     timeout_us: int
     shares: dict[int, _Share] = field(default_factory=dict)
+    replied: tuple[str, ...] = ()
 
 
 class ReadRounds:
@@ -81,6 +93,9 @@ class ReadRounds:
         self._early = 0
         self._last_number = incarnation << INCARNATION_SHIFT
         self._results: list[ReadResult] = []
+        self._fastest: tuple[str, ...] = ()
+        """The peers whose replies completed a round most recently."""
+        self._thrifty_until_us = 0
 
     def ask(self, partition: int, context: object, min_index: int) -> None:
         """Queue a read. It is rejected immediately if this node is not the leader."""
@@ -106,11 +121,14 @@ class ReadRounds:
         """Whether reads are waiting for a round, or results for `take_results`."""
         return bool(self._waiting or self._results)
 
-    def begin(self, now: int) -> Iterator[tuple[str, Message]]:
-        """Start a round for the waiting reads, if the limit allows one. Yields `(peer, request)`."""
+    def begin(self, now: int) -> list[tuple[str, Message]]:
+        """Start a round for the waiting reads, if the limit allows one. Returns `(peer, request)` pairs."""
         if not self._waiting or self._is_full(now):
-            return
+            return []
         round_ = _Round(self._last_number + 1, now, self._retry_us)
+        may_be_thrifty = now < self._thrifty_until_us and round_.number % ASK_ALL_EVERY != 0
+        fastest = self._fastest if may_be_thrifty else ()
+        is_thrifty = False
         questions: dict[str, list[tuple[int, int]]] = {}
         for partition in list(self._waiting):
             group = self._groups[partition]
@@ -127,13 +145,24 @@ class ReadRounds:
             # Wait as long again as rounds have already waited, so that slow replies can arrive before the
             # attempt times out.
             round_.timeout_us = max(round_.timeout_us, now - group.leadership.read_round_sent(now))
-            for peer in group.other_voters():
+            peers, omits_some = _peers_to_ask(group.log.configuration, group.replica, fastest)
+            is_thrifty = is_thrifty or omits_some
+            for peer in peers:
                 questions.setdefault(peer, []).append((partition, group.term))
+        if is_thrifty:
+            round_.timeout_us = min(round_.timeout_us, THRIFTY_US)
         if round_.shares:
             self._last_number += 1
             self._rounds[round_.number] = round_
-        for peer, groups in questions.items():
-            yield peer, ReadRound(round_.number, groups)
+        return [(peer, ReadRound(round_.number, groups)) for peer, groups in questions.items()]
+
+    def next_deadline(self, otherwise: int) -> int:
+        """When the first thrifty round times out, if that is before `otherwise`. Other rounds can wait for
+        the next heartbeat."""
+        for round_ in self._rounds.values():
+            if round_.timeout_us < self._retry_us:
+                otherwise = min(otherwise, round_.sent_us + round_.timeout_us)
+        return otherwise
 
     def _is_full(self, now: int) -> bool:
         """Whether new reads must wait for a later round. Overdue rounds do not count."""
@@ -161,6 +190,10 @@ class ReadRounds:
                 more = any(partition in other.shares for other in self._rounds.values())
                 group.leadership.answered(now, more=more)
                 self._confirm(partition, reads)
+        if sender not in round_.replied:
+            round_.replied += (sender,)
+        if not round_.shares:
+            self._fastest, self._thrifty_until_us = round_.replied, round_.sent_us + THRIFTY_US
         self._drop_empty_rounds()
         return True
 
@@ -180,6 +213,7 @@ class ReadRounds:
         late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeout_us]
         for round_ in late:
             del self._rounds[round_.number]
+            self._thrifty_until_us = 0
             for partition, share in round_.shares.items():
                 self._waiting.setdefault(partition, []).extend(share.reads)
         return bool(late)
@@ -223,3 +257,16 @@ class ReadRounds:
     def _drop_empty_rounds(self) -> None:
         for number in [n for n, round_ in self._rounds.items() if not round_.shares]:
             del self._rounds[number]
+
+
+@lru_cache(maxsize=1024)
+def _peers_to_ask(
+    configuration: Configuration, own: str, fastest: tuple[str, ...]
+) -> tuple[list[str], bool]:
+    """The other voters' nodes, and whether some are omitted because the `fastest` make a majority with the
+    replica `own`."""
+    others = {*configuration.voters, *configuration.outgoing} - {own}
+    asked = {replica for replica in others if node_of(replica) in fastest}
+    if not has_majority(configuration, asked | {own}):
+        asked = others
+    return sorted({node_of(replica) for replica in asked} - {node_of(own)}), asked != others

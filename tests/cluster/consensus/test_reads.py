@@ -10,7 +10,7 @@ from allsource.cluster.consensus.messages import (
     ReadRoundReply,
     Role,
 )
-from allsource.cluster.consensus.reads import ReadRounds
+from allsource.cluster.consensus.reads import ASK_ALL_EVERY, THRIFTY_US, ReadRounds
 from tests.cluster.consensus.bench import Bench
 from tests.storage.logs import part
 
@@ -273,3 +273,50 @@ def test_a_single_voter_confirms_itself() -> None:
     reads.ask(0, "r", 0)
     assert list(reads.begin(0)) == []
     assert reads.take_results() == [ReadResult("r", 0, 2, True)]
+
+
+# -- thrifty rounds
+
+
+def round_at(reads: ReadRounds, now: int) -> tuple[list[str], int]:
+    """Start a round for a new read. Returns the peers that it asks, and its number."""
+    reads.ask(0, now, 0)
+    questions = reads.begin(now)
+    return [peer for peer, _ in questions], questions[0][1].round - START  # type: ignore[union-attr]
+
+
+def after_a_reply_of(peer: str) -> ReadRounds:
+    _, reads = leader()
+    assert round_at(reads, 0) == (["b", "c"], 1)
+    reads.on_reply(peer, answer(1), 100)
+    reads.take_results()
+    return reads
+
+
+def test_a_round_that_follows_closely_asks_only_the_peer_that_replied() -> None:
+    reads = after_a_reply_of("c")
+    assert round_at(reads, 200) == (["c"], 2)
+    assert reads.take_results() == []
+    reads.on_reply("c", answer(2), 300)
+    assert [result.ok for result in reads.take_results()] == [True]
+    assert round_at(reads, 200 + THRIFTY_US) == (["b", "c"], 3)
+
+
+def test_a_silent_peer_delays_a_thrifty_round_only_briefly() -> None:
+    reads = after_a_reply_of("c")
+    round_at(reads, 200)
+    assert reads.next_deadline(100_000) == 200 + THRIFTY_US
+    assert reads.retry(200 + THRIFTY_US)
+    assert [peer for peer, _ in reads.begin(200 + THRIFTY_US)] == ["b", "c"]
+    assert reads.next_deadline(100_000) == 100_000
+    reads.on_reply("b", answer(3), 300 + THRIFTY_US)
+    assert [result.context for result in reads.take_results()] == [200]
+    assert round_at(reads, 400 + THRIFTY_US) == (["b"], 4)
+
+
+def test_some_rounds_ask_all_voters_to_find_a_faster_peer() -> None:
+    reads = after_a_reply_of("c")
+    for now in range(200, 200 + ASK_ALL_EVERY):
+        peers, number = round_at(reads, now)
+        reads.on_reply(peers[0], answer(number), now)
+    assert round_at(reads, 1000)[0] == ["b"]
