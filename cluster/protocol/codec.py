@@ -276,7 +276,7 @@ RESULTS = (
             "updated_us": UINT,
             "next_from": UINT,
             "forward": BOOL,
-            "runs": RUNS,
+            "runs": array(RUN, called="run", listed="getattr(value.runs, 'packed', value.runs)"),
         },
     ),
     _result(

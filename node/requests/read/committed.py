@@ -12,13 +12,14 @@ from collections.abc import Callable
 from allsource.node.requests.read.runs import Axis, Slices, StreamAxis
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
+from allsource.storage.model.packing import new_tuple
 
 
 def info_of(log: Slices, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:
     """A stream's metadata as of log index `bound`, or None if it had no events then. `head` is its newest
     head, committed or not."""
     if head.index <= bound:
-        return StreamInfo(stream, partition, head.version, head.created_us, head.updated_us)
+        return new_tuple(StreamInfo, (stream, partition, head.version, head.created_us, head.updated_us))
     axis = StreamAxis(log, partition, stream)
     newest = newest_slice(axis, head.version, lambda found: found.index <= bound)
     if not isinstance(newest, StreamSlice):

@@ -40,6 +40,7 @@ from allsource.storage.model.deletions import INTACT, DeletionViews, Records
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import TagHead
+from allsource.storage.model.packing import new_tuple
 
 Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage
 
@@ -110,14 +111,19 @@ class Pages:
         info = self._info(partition, stream, bound)
         if info is None:
             raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
-        axis = StreamAxis(self._log, partition, stream)
-        last = info.current_version
-        if request.until_us and info.updated_us > request.until_us:
-            last = last_of(newest_slice(axis, last, lambda found: is_until(found, request.until_us)))
-        page = self._page(partition, request, bound)
-        state = page.state_of(stream)
-        if state is INTACT and request.forward and page.matches_all and not page.is_full:
-            next_from = self._rereads.forward(page, axis, max(request.from_version, 1), last)
+        last, until_us = info.current_version, request.until_us
+        if until_us and info.updated_us > until_us:
+            axis = StreamAxis(self._log, partition, stream)
+            last = last_of(newest_slice(axis, last, lambda found: is_until(found, until_us)))
+        deletions = self._deletions.at(partition, bound)
+        state = INTACT if deletions is None else deletions.state_of(stream)
+        first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
+        is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
+        if is_cacheable and (runs := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
+            return new_tuple(StreamPage, (*info, first + limit if first + limit <= last else 0, True, runs))
+        axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, bound)
+        if is_cacheable and limit:
+            next_from = self._rereads.forward(page, axis, first, last)
         else:
             if state.forever and request.waits:
                 raise StreamDeleted(stream, long_poll=True)

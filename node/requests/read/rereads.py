@@ -2,7 +2,8 @@
 
 An application reads an aggregate's stream before each decision: from the same version as last time, with an
 event or two more at the end. Most of the cost is finding each append again, in the index and in its entry.
-So a page starts with the runs of the previous page, and looks up only what is new.
+So a page starts with the runs of the previous page, and looks up only what is new. If nothing is new, the
+response also reuses their encoding.
 
 Invariant: the cache does not change a page, unless the page's work limit would have ended it early. Only
 committed events of streams without deletions are cached, and they never change. A page is cached only if it
@@ -11,8 +12,8 @@ ends at a chunk boundary, where the next run would start anyway.
 
 from __future__ import annotations
 
-from allsource.cluster.protocol.requests import Run
 from allsource.node.requests.read.runs import RunsOfPage, StreamAxis
+from allsource.storage.model.pages import CachedRuns, Run
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
 
@@ -20,7 +21,7 @@ BYTES_MAX = 8 << 20
 """Memory for each of the cache's two generations, shared by all streams of a node."""
 _PAGE_SHARE = 32
 """A page larger than 1/32 of a generation is not cached."""
-_RUN_BYTES = 600
+_RUN_BYTES = 900
 """Approximate memory of a run without its events, assuming the longest possible stream name."""
 
 
@@ -31,10 +32,10 @@ class _CachedPage(NativeStruct, frozen=True):
     first_version: int
     count: int
     size: int
-    runs: tuple[Run, ...]
+    runs: CachedRuns
 
     def memory_bytes(self) -> int:
-        return self.size + _RUN_BYTES * (len(self.runs) + 1)
+        return 2 * self.size + _RUN_BYTES * (len(self.runs) + 1)  # the chunks, and their encoding
 
 
 class Rereads:
@@ -44,6 +45,13 @@ class Rereads:
         self._shown: Recent[str, _CachedPage] = Recent(bytes_max, _CachedPage.memory_bytes)
         self._admission: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
+
+    def exactly(self, stream: str, first: int, count: int) -> CachedRuns | None:
+        """The cached runs, if they hold exactly `count` events from version `first` on."""
+        shown = self._shown[stream]
+        if shown is None or shown.first_version != first or shown.count != count:
+            return None
+        return shown.runs
 
     def forward(self, page: RunsOfPage, axis: StreamAxis, first: int, last: int) -> int:
         """Like `page.forward`, using the cache. The page must be empty and unfiltered."""
@@ -59,7 +67,7 @@ class Rereads:
         next_from = page.forward(axis, first + known, last)
         count = events_left - page.events_left
         if count > known and not page.deleted and _ends_with_its_chunk(page.runs[-1]):
-            shown = _CachedPage(first, count, bytes_left - page.bytes_left, tuple(page.runs))
+            shown = _CachedPage(first, count, bytes_left - page.bytes_left, CachedRuns(page.runs))
             size = shown.memory_bytes()
             if size <= self._page_bytes_max and (known or self._admission.admits(axis.name, size)):
                 self._shown.put(axis.name, shown)

@@ -7,6 +7,7 @@ from unittest import mock
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from allsource.cluster.protocol.codec import encode_result
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.schema import Limits
 from allsource.node.requests.read.pages import Pages
@@ -81,3 +82,14 @@ def test_the_entries_of_a_stream_that_is_read_once_are_not_cached() -> None:
     log.append(("s", 1))
     log.stream(log.index, stream="s")
     assert log.entries.get(0, log.index) is None
+
+
+def test_a_cached_page_is_encoded_once_and_like_any_other() -> None:
+    log = Log()
+    log.append(("s", 2))
+    log.append(("s", 1))
+    first, *_, cached, again = [log.stream(log.index, stream="s") for _ in range(4)]
+    assert encode_result(7, cached) == encode_result(7, first)
+    with mock.patch("allsource.storage.model.pages.pack", side_effect=AssertionError):
+        assert encode_result(7, again) == encode_result(7, first)
+    assert vars(again.runs)["packed"]
