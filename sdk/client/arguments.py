@@ -14,10 +14,12 @@ from typing import Literal, TypeAlias
 from allsource.client.addresses import read_address
 from allsource.client.cluster_map import Address
 from allsource.cluster.protocol.requests import (
+    DescribeCluster,
     ListStreams,
     MemberBeat,
     ReadMark,
     ReadPartition,
+    ReadRequest,
     ReadStream,
     ReadTag,
     parse_token,
@@ -44,9 +46,16 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import ANY, Expectation
-from allsource.storage.model.groups import check_group
+from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.partition import check_beginning, check_name, check_stream_id, check_tag
+from allsource.storage.model.partition import (
+    check_beginning,
+    check_name,
+    check_stream_id,
+    check_tag,
+    partition_of,
+    partition_of_tag,
+)
 from allsource.storage.model.subscriptions import types_of
 from allsource.storage.model.times import as_microseconds
 
@@ -57,6 +66,7 @@ TIMEOUT_S_MAX = 600.0
 SECRET_CHARACTERS_MAX = 1024
 NAME_CHARACTERS_MAX = 255
 """The handshake's limit."""
+_NO_TYPES = ()
 
 
 # -- a client
@@ -186,19 +196,21 @@ def stream_read(
     token: str,
     limit_name: str = "limit",
 ) -> ReadStream:
-    """Build a stream read. `check_token` checks the token later, when the partition count is known."""
+    """Build a stream read. `route_of` checks the token later, when the partition count is known."""
     check_stream_id(stream)
-    return ReadStream(
+    fields = (
         stream,
         0 if from_version is None else _start("from_version", from_version),
         whole_number(limit_name, limit),
-        not flag("backward", backward),
-        types_of("types", types),
-        types_of("not_types", not_types),
-        until_of(_moment(as_of)),
+        backward is False or not flag("backward", backward),
+        () if types is _NO_TYPES else types_of("types", types),
+        () if not_types is _NO_TYPES else types_of("not_types", not_types),
+        0 if as_of is None else until_of(as_microseconds(as_of)),
         is_local(consistency),
         text("token", token),
+        False,
     )
+    return new_tuple(ReadStream, fields)
 
 
 def stream_facts(stream: str, *, consistency: Consistency, token: str) -> ReadStream:
@@ -312,10 +324,24 @@ def check_partition(partition: int, partitions: int) -> None:
     whole_number("partition", partition, 0, partitions - 1)
 
 
-def check_token(token: str, partition: int) -> None:
-    """Raise `InvalidRequest` unless the token is empty or belongs to this partition."""
-    if token:
-        parse_token(token, partition)
+def route_of(read: ReadRequest | DescribeCluster, partitions: int) -> tuple[int, bool]:
+    """A read's partition (-1 for none), and whether any replica may serve it. Raises `InvalidRequest` if
+    the cluster lacks the partition, or if the read's token belongs to another one."""
+    if isinstance(read, ReadStream):
+        partition = partition_of(read.stream, partitions)
+    elif isinstance(read, ReadTag):
+        partition = partition_of_tag(read.tag, partitions)
+    elif isinstance(read, MemberBeat):
+        partition = partition_of(stream_of_group(read.group), partitions)
+    elif isinstance(read, DescribeCluster):
+        return -1, False
+    else:
+        partition = read.partition
+        if not isinstance(read, ListStreams):  # a listing may include the control partition
+            check_partition(partition, partitions)
+    if read.token:
+        parse_token(read.token, partition)
+    return partition, read.local
 
 
 def is_local(consistency: Consistency) -> bool:

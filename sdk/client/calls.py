@@ -11,6 +11,8 @@ import asyncio
 from enum import Enum
 from typing import Any, Protocol
 
+import msgspec
+
 from allsource.cluster.protocol.redial import backoff_s
 from allsource.cluster.protocol.requests import (
     AppendRequest,
@@ -21,7 +23,6 @@ from allsource.cluster.protocol.requests import (
     MarkState,
     MemberBeat,
     MemberShare,
-    PageRead,
     PartitionPage,
     Ping,
     Pong,
@@ -84,72 +85,43 @@ class Carrier(Protocol):
         ...
 
 
-class Call:
+class Call(msgspec.Struct, eq=False):
     """A request and the state of its attempts.
 
     `deadline` is in seconds on the event loop's clock. `future` receives the result or the error once.
     `partition` is -1 if any node can respond.
     """
 
-    __slots__ = (
-        "answer",
-        "attempts",
-        "connection",
-        "deadline",
-        "future",
-        "id",
-        "is_live",
-        "last_error",
-        "local",
-        "may_have_happened",
-        "partition",
-        "pinned",
-        "refused_by",
-        "request",
-        "retry_at",
-        "sent_at",
-        "size",
-        "waits",
-        "writes",
-    )
+    id: int
+    request: Request
+    partition: int
+    local: bool
+    size: int
+    deadline: float
+    future: asyncio.Future[Any]
+    waits: bool = False
+    """Whether it is a long poll, for which silence is no sign of a failed node."""
+    is_live: bool = False
+    """Whether it waits for future events, which the leader learns of first."""
+    pinned: bool = False
+    """Whether it is for one node only and must not be sent to another."""
+    connection: Carrier | None = None
+    """The connection of the current attempt."""
+    sent_at: float = 0.0
+    """When the current attempt's bytes were handed to the socket; 0: not yet."""
+    retry_at: float = 0.0
+    """When to retry, while no attempt is in flight."""
+    attempts: int = 0
+    may_have_happened: bool = False
+    """Whether an earlier attempt of this append was sent and got no response."""
+    refused_by: set[str] | None = None
+    """The nodes that reported a missing quorum."""
+    last_error: AllsourceError | None = None
 
-    def __init__(
-        self,
-        id: int,
-        request: Request,
-        partition: int,
-        local: bool,
-        size: int,
-        deadline: float,
-        future: asyncio.Future[Any],
-    ) -> None:
-        self.id = id
-        self.request = request
-        self.answer = ANSWER_OF[type(request)]
-        self.writes = self.answer is AppendResult
-        self.waits = not self.writes and isinstance(request, PageRead) and request.waits
-        """Whether it is a long poll, for which silence is no sign of a failed node."""
-        self.is_live = False
-        """Whether it waits for future events, which the leader learns of first."""
-        self.partition = partition
-        self.local = local
-        self.size = size
-        self.deadline = deadline
-        self.future = future
-        self.connection: Carrier | None = None
-        """The connection of the current attempt."""
-        self.sent_at = 0.0
-        """When the current attempt's bytes were handed to the socket; 0: not yet."""
-        self.retry_at = 0.0
-        """When to retry, while no attempt is in flight."""
-        self.attempts = 0
-        self.pinned = False
-        """Whether it is for one node only and must not be sent to another."""
-        self.may_have_happened = False
-        """Whether an earlier attempt of this append was sent and got no response."""
-        self.refused_by: set[str] | None = None
-        """The nodes that reported a missing quorum."""
-        self.last_error: AllsourceError | None = None
+    @property
+    def writes(self) -> bool:
+        """Whether it is an append."""
+        return type(self.request) is AppendRequest
 
     def lose_attempt(self) -> None:
         """Record that the current attempt will get no response: its connection closed, or its node is

@@ -46,16 +46,12 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
-    ListStreams,
     MarkState,
     MemberShare,
     PartitionPage,
     ReadPartition,
     ReadRequest,
     ReadStats,
-    ReadStream,
-    ReadTag,
-    Request,
 )
 from allsource.config import compat
 from allsource.storage.model import deletions
@@ -71,8 +67,7 @@ from allsource.storage.model.arguments import flag, seconds, whole_number
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
-from allsource.storage.model.groups import stream_of_group
-from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag, partitions_of
+from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
 from allsource.storage.model.retention import (
     Policies,
     PolicyArguments,
@@ -453,7 +448,7 @@ class Client:
             consistency=consistency,
             token=token,
         )
-        call = await self._start_stream(request, arguments.timeout(timeout_s, self._timeout_s))
+        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
         return unpacking.stream_events(await call.future, call)
 
     async def stream_info(
@@ -466,7 +461,7 @@ class Client:
     ) -> StreamInfo:
         """Read a stream's metadata. Raises `NotFound` if the stream does not exist."""
         request = arguments.stream_facts(stream, consistency=consistency, token=token)
-        call = await self._start_stream(request, arguments.timeout(timeout_s, self._timeout_s))
+        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
         return unpacking.info_of(await call.future)
 
     def stream(
@@ -496,7 +491,7 @@ class Client:
             token=token,
             limit_name="page",
         )
-        return paging.whole_stream(first, lambda read: self._start_stream(read, self._timeout_s))
+        return paging.whole_stream(first, lambda read: self._start(read, self._timeout_s))
 
     async def read_partition(
         self,
@@ -534,7 +529,7 @@ class Client:
             token=token,
         )
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        return await paging.next_events(request, self._start_partition, unpacking.partition_events, wait_s)
+        return await paging.next_events(request, self._start, unpacking.partition_events, wait_s)
 
     async def read_tag(
         self,
@@ -566,7 +561,7 @@ class Client:
             token=token,
         )
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        return await paging.next_events(request, self._start_tag, unpacking.tag_events, wait_s)
+        return await paging.next_events(request, self._start, unpacking.tag_events, wait_s)
 
     async def read_mark(
         self,
@@ -579,8 +574,7 @@ class Client:
     ) -> MarkState:
         """Read a mark of a partition. Position and generation are 0 if it was never set."""
         request = arguments.mark_read(partition, name, consistency=consistency, token=token)
-        arguments.check_partition(partition, self._open_dispatcher().map.partitions)
-        call = await self._start_read(request, partition, arguments.timeout(timeout_s, self._timeout_s))
+        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
         state: MarkState = await call.future
         return state
 
@@ -633,7 +627,7 @@ class Client:
         return paging.scan(
             lambda: range(self._open_dispatcher().map.partitions) if chosen is None else chosen,
             first,
-            lambda read: self._start_partition(read, self._timeout_s),
+            lambda read: self._start(read, self._timeout_s),
         )
 
     async def list_streams(
@@ -657,7 +651,7 @@ class Client:
         if partition is not None:
             arguments.check_partition(partition, count)
         partitions = partitions_of(prefix, count) if partition is None else [partition]
-        return await statistics.list_streams(self._start_page, first, partitions, wait_s)
+        return await statistics.list_streams(self._start, first, partitions, wait_s)
 
     async def partition_stats(
         self,
@@ -670,7 +664,7 @@ class Client:
         asked = ReadStats(partition, local=arguments.is_local(consistency))
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         arguments.check_partition(partition, self._open_dispatcher().map.partitions)
-        return await statistics.partition_stats(self._start_page, asked, wait_s)
+        return await statistics.partition_stats(self._start, asked, wait_s)
 
     def subscribe(
         self,
@@ -762,9 +756,7 @@ class Client:
 
     async def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Return the cluster's nodes, partitions, leaders and durability, as one node sees them."""
-        call = await self._start(
-            DescribeCluster(), -1, arguments.timeout(timeout_s, self._timeout_s), local=False
-        )
+        call = await self._start(DescribeCluster(), arguments.timeout(timeout_s, self._timeout_s))
         view: ClusterView = await call.future
         return view.value
 
@@ -788,35 +780,17 @@ class Client:
         leaves: bool = False,
     ) -> MemberShare:
         request = arguments.beat_of(group, member, holds, behind=behind, leaves=leaves)
-        partition = partition_of(stream_of_group(group), self._open_dispatcher().map.partitions)
-        call = await self._start_read(request, partition, self._timeout_s)
+        call = await self._start(request, self._timeout_s)
         share: MemberShare = await call.future
         return share
 
-    async def _start_stream(self, request: ReadStream, wait_s: float) -> Call:
-        partition = partition_of(request.stream, self._open_dispatcher().map.partitions)
-        return await self._start_read(request, partition, wait_s)
-
-    async def _start_tag(self, request: ReadTag, wait_s: float) -> Call:
-        partition = partition_of_tag(request.tag, self._open_dispatcher().map.partitions)
-        return await self._start_read(request, partition, wait_s)
-
-    async def _start_partition(self, request: ReadPartition, wait_s: float) -> Call:
-        arguments.check_partition(request.partition, self._open_dispatcher().map.partitions)
-        return await self._start_read(request, request.partition, wait_s)
-
-    async def _start_read(self, request: ReadRequest, partition: int, wait_s: float) -> Call:
-        arguments.check_token(request.token, partition)
-        return await self._start(request, partition, wait_s, local=request.local)
-
-    async def _start_page(self, request: ListStreams | ReadStats, wait_s: float) -> Call:
-        return await self._start(request, request.partition, wait_s, local=request.local)
-
-    async def _start(self, request: Request, partition: int, wait_s: float, *, local: bool) -> Call:
+    async def _start(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call:
+        """Send a read, as soon as the in-flight limit admits it."""
         dispatcher = self._open_dispatcher()
+        partition, local = arguments.route_of(request, dispatcher.map.partitions)
         if not self._inflight.try_enter(_READ_BYTES):
             wait_s = await self._wait_for_capacity(_READ_BYTES, wait_s)
-        return dispatcher.start(request, partition, timeout_s=wait_s, size=_READ_BYTES, local=local)
+        return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
 
     async def _wait_for_capacity(self, size: int, wait_s: float) -> float:
         """Wait for the in-flight limit, and return what is left of `wait_s`."""

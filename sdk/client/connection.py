@@ -142,6 +142,7 @@ class NodeConnection(Connection[DiallerEvent]):
 
     def send(self, call: Call) -> None:
         """Send a call together with the others of this loop iteration."""
+        call.connection = self
         if call.waits:
             if not self._awaits_response and not self.watching:
                 self._awaiting_since = self._loop.time()
@@ -242,9 +243,12 @@ class NodeConnection(Connection[DiallerEvent]):
             if call.future.done():
                 continue  # cancelled before it was sent, so it has no effect
             left_ms = int((call.deadline - now) * 1000)
+            # The node times out slightly earlier than we do, because it knows better what happened.
+            timeout_ms = (
+                left_ms - _GRACE_MS if left_ms > 10 * _GRACE_MS else max(1, left_ms - left_ms // 10)
+            )
             try:
-                # The node times out slightly earlier than we do, because it knows better what happened.
-                request(call.id, max(1, left_ms - min(_GRACE_MS, left_ms // 10)), call.request)
+                request(call.id, timeout_ms, call.request)
                 call.sent_at = now
             except Exception as error:  # one invalid call must not stop the others
                 self.take(call.id)

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 
 from allsource.client.addresses import members_in
-from allsource.client.calls import Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
+from allsource.client.calls import ANSWER_OF, Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.cluster_map import Address, ClusterMap
 from allsource.client.connection import AlreadyConnected, NodeConnection
 from allsource.client.errors import ClientClosed, ConnectionRefused
@@ -125,7 +125,7 @@ class Dispatcher:
         self.inflight.calls += 1
         call = self._new_call(request, -1, timeout_s, 0, False)
         call.pinned = True
-        self._hand_to(connection, call)
+        connection.send(call)
         return call
 
     def _new_call(self, request: Request, partition: int, timeout_s: float, size: int, local: bool) -> Call:
@@ -137,16 +137,16 @@ class Dispatcher:
         return Call(self._ids, request, partition, local, size, deadline, loop.create_future())
 
     def _send(self, call: Call) -> None:
-        if call.waits and not call.attempts:
-            connection = self._subscription_node(call)
-        elif call.local:
-            connection = self.routes.replica(call.partition)
-        else:
+        if not call.local:
             connection = self.routes.leader(call.partition) or self.routes.replica(call.partition)
+        elif call.waits and not call.attempts:
+            connection = self._subscription_node(call)
+        else:
+            connection = self.routes.replica(call.partition)
         if connection is None:
             self._wait(call)
         else:
-            self._hand_to(connection, call)
+            connection.send(call)
 
     def _subscription_node(self, call: Call) -> NodeConnection | None:
         """Choose the node for a subscription's read: the leader for new events, because followers learn of
@@ -160,18 +160,13 @@ class Dispatcher:
             return last
         return self.routes.replica(partition)
 
-    @staticmethod
-    def _hand_to(connection: NodeConnection, call: Call) -> None:
-        call.connection = connection
-        connection.send(call)
-
     def _send_elsewhere(self, call: Call, avoid: str) -> None:
         connection = self.routes.other({avoid} if call.refused_by is None else {avoid, *call.refused_by})
         call.attempts += 1
         if connection is None or call.attempts > 2 * len(self.routes.open):
             self._wait(call)  # every node redirects it: an election is in progress
         else:
-            self._hand_to(connection, call)
+            connection.send(call)
 
     def _wait(self, call: Call, at_least_s: float = 0.0) -> None:
         call.attempts += 1
@@ -212,20 +207,39 @@ class Dispatcher:
         self, connection: NodeConnection, results: list[tuple[int, Result | AllsourceError]]
     ) -> None:
         pending = connection.pending
-        for id_, outcome in results:
-            call = pending.pop(id_, None) or connection.watching.pop(id_, None)
-            if call is None:
-                continue  # it has expired, or was sent elsewhere
-            if type(outcome) is call.answer:
-                if call.waits:
-                    self._last_poll_replica[call.partition] = connection
-                self._settle(call, call.own(outcome))
-            elif isinstance(outcome, AllsourceError):
-                self._failed(call, outcome, connection)
-            else:
-                pending[id_] = call  # retried with the connection's other unanswered calls
-                name = type(call.request).__name__
-                raise ProtocolError("malformed", f"unexpected response {type(outcome).__name__} to {name}")
+        ended = size = 0
+        try:
+            for id_, outcome in results:
+                call = pending.get(id_)
+                if (
+                    call is None
+                    or call.may_have_happened
+                    or type(outcome) is not ANSWER_OF[type(call.request)]
+                ):
+                    self._answered(connection, id_, outcome)
+                    continue
+                del pending[id_]  # the common case: a success that needs no interpretation
+                ended += 1
+                size += call.size
+                if not call.future.done():
+                    call.future.set_result(outcome)
+        finally:
+            self.inflight.leave(size, ended)
+
+    def _answered(self, connection: NodeConnection, id_: int, outcome: Result | AllsourceError) -> None:
+        call = connection.take(id_)
+        if call is None:
+            return  # it has expired, or was sent elsewhere
+        if type(outcome) is ANSWER_OF[type(call.request)]:
+            if call.waits:
+                self._last_poll_replica[call.partition] = connection
+            self._settle(call, call.own(outcome))
+        elif isinstance(outcome, AllsourceError):
+            self._failed(call, outcome, connection)
+        else:
+            connection.pending[id_] = call  # retried with the connection's other unanswered calls
+            name = type(call.request).__name__
+            raise ProtocolError("malformed", f"unexpected response {type(outcome).__name__} to {name}")
 
     def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
         call.connection = None
@@ -324,7 +338,7 @@ class Dispatcher:
         if leader is not None and leader is not connection and leader.node_id not in self.routes.silent:
             connection.withdraw(call)
             call.lose_attempt()
-            self._hand_to(leader, call)
+            leader.send(call)
 
     def _retry_all(self) -> None:
         waiting, self._waiting = self._waiting, []

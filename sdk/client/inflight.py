@@ -52,9 +52,9 @@ class InflightLimit:
                 self.leave(size)  # admitted and cancelled in the same loop iteration
             raise
 
-    def leave(self, size: int) -> None:
-        """A call has ended."""
-        self.calls -= 1
+    def leave(self, size: int, calls: int = 1) -> None:
+        """Calls of this total size have ended."""
+        self.calls -= calls
         self.bytes -= size
         while self._waiting:
             turn, wanted, _ = self._waiting[0]

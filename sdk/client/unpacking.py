@@ -28,6 +28,7 @@ from allsource.storage.model.answers import StreamInfo, with_removals
 from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import OWN, is_unlisted
 
 PAGE_RAW_MAX = 64 << 20
@@ -37,7 +38,10 @@ bound."""
 
 def stream_events(page: StreamPage, call: Call) -> StreamEvents:
     """A page of a stream, unpacked."""
-    return StreamEvents(info_of(page), wanted_of(page, call), page.next_from, deleted=page.deleted)
+    events, runs = wanted_of(page, call), page.runs
+    if runs and runs[-1].take:  # the common case: no summary of deletions
+        return StreamEvents(new_tuple(StreamInfo, page[:5]), events, page.next_from)
+    return StreamEvents(info_of(page), events, page.next_from, page.deleted)
 
 
 def partition_events(page: PartitionPage, call: Call) -> PartitionEvents:

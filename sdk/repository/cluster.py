@@ -140,9 +140,9 @@ class ClusterRepository(EventStreamRepository):
     # -- reading
 
     async def _read_stream(self, wanted: StreamRead) -> list[Event]:
-        stream, partition, start, most, backward, until_us = wanted
+        stream, _, start, most, backward, until_us = wanted
         read = ReadStream(stream, start or 0, forward=not backward, until_us=until_of(until_us))
-        return await self._link.collect(read, partition, most)
+        return await self._link.collect(read, most)
 
     async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
         partition, start, most, backward, types, since_us, until_us, _ = wanted
@@ -156,14 +156,14 @@ class ClusterRepository(EventStreamRepository):
             since_us=max(0, since_us or 0),
             until_us=until_of(until_us),
         )
-        return await self._link.collect(read, partition, most)
+        return await self._link.collect(read, most)
 
     async def _read_tag(self, wanted: TagRead) -> list[Event]:
-        tag, partition, start, most, backward, types = wanted
+        tag, _, start, most, backward, types = wanted
         if types is not None and not types:
             return []
         read = ReadTag(tag, start or 0, forward=not backward, types=types or ())
-        return await self._link.collect(read, partition, most)
+        return await self._link.collect(read, most)
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         found = await self._link.read_mark(partition, name)

@@ -34,14 +34,14 @@ class Link(Client):
         """Send an append that is already validated."""
         return await self._append(self._open_dispatcher(), request, partition, self._timeout_s)
 
-    async def collect(self, read: PageRead, partition: int, most: int) -> list[Event]:
+    async def collect(self, read: PageRead, most: int) -> list[Event]:
         """Collect up to `most` events from this read and its following pages. The read's own limit is
         ignored."""
         found: list[Event] = []
         newest = 0
         while True:
             read = read._replace(limit=min(most - len(found), PAGE_EVENTS))
-            call = await self._start_read(read, partition, self._timeout_s)
+            call = await self._start(read, self._timeout_s)
             page: Page = await call.future
             if isinstance(page, StreamPage) and page.first_version > 1:
                 found = [event for event in found if event.version >= page.first_version]

@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from functools import cached_property, partial
 from typing import NamedTuple
 
-from msgspec import Raw
+from msgspec import DecodeError, Raw, msgpack
 
 from allsource.config import compat
 from allsource.storage.model.answers import Removals
@@ -269,15 +269,36 @@ def _origins(runs: Sequence[Run], partition: int) -> list[Origin]:
     ]
 
 
+_decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
+
+
 def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
     found: list[Event] = []
     for run in runs:
-        if run.chunk.count == run.take == 1:  # the common case: an append of one event
-            where = run.stream, run.first_version, partition, run.first_position, run.timestamp_us
-            found.append(new_tuple(Event, where + unpack_chunk(run.chunk)[0] + (run.first_tag_number,)))
-        else:
-            events = run.events(partition)
-            found += events if forward else reversed(events)
+        stream, version, position, number, time_us, _, take, (count, _, codec, packed) = run
+        if count == take == 1 and codec == PLAIN:  # the common case: an append of one small event
+            try:
+                ((id_, type_, data, meta, encoding),) = _decode_one(packed)
+            except (DecodeError, UnicodeDecodeError):
+                pass  # `Run.events` reports it
+            else:
+                row = (
+                    stream,
+                    version,
+                    partition,
+                    position,
+                    time_us,
+                    id_,
+                    type_,
+                    data,
+                    meta,
+                    encoding,
+                    number,
+                )
+                found.append(new_tuple(Event, row))
+                continue
+        events = run.events(partition)
+        found += events if forward else reversed(events)
     return found
 
 

@@ -19,7 +19,7 @@ from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
-from allsource.cluster.protocol.requests import AppendRequest, Request, Result
+from allsource.cluster.protocol.requests import AppendRequest, PageRead, Request, Result
 from allsource.storage.model.errors import AllsourceError
 from tests.simulation.history import AppendOperation, History, Intent
 from tests.simulation.node_code import handler_of
@@ -103,6 +103,7 @@ class Calls:
     def _begin(self, request: Request, partition: int, timeout_s: float, size: int, local: bool) -> Call:
         deadline = self._loop.time() + timeout_s
         call = Call(next(self._ids), request, partition, local, size, deadline, self._loop.create_future())
+        call.waits = isinstance(request, PageRead) and request.waits
         self._loop.call_at(deadline, self._expire, call)
         self._send(call)
         return call
