@@ -10,6 +10,7 @@ Modules
     platform        checks that this machine can run RocksDB and nodes
     files/          data directories, checkpoints, fsync and full disks
     migration/      converts data of log format 1, for every backend
+    reading/        the read engine of nodes and embedded stores
     embedded/       the event store as a library, without a cluster
     repository      opens a repository by URL
     subscriptions/  subscriptions, for repositories and the cluster client

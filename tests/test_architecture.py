@@ -116,6 +116,7 @@ PURE = (
     "allsource.storage.model",
     "allsource.storage.postgres.overlay",
     "allsource.storage.postgres.key_filter",
+    "allsource.storage.reading",
     "allsource.storage.rocksdb.keys",
     "allsource.typed.codecs",
     "allsource.typed.errors",

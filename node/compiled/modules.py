@@ -36,11 +36,12 @@ _BY_FOLDER = {
     "node.native": "handler",
     "node.observe": "histogram instruments metrics",
     "node.replica": "driver member",
-    "node.requests": "context entries service",
-    "node.requests.read": "committed filters long_polls pages reads rereads runs scans",
+    "node.requests": "context service",
+    "node.requests.read": "long_polls pages reads",
     "node.requests.routing": "parking retries",
     "node.requests.write": "batcher log_view pending responder service_rate",
     "storage.model": "append chunks entry expected log packing partition recent writes",
+    "storage.reading": "committed entries filters reader rereads runs scans",
     "storage.rocksdb": "batch keys pressure",
 }
 MODULES = frozenset(

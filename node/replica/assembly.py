@@ -38,7 +38,6 @@ from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.faults import Faults
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
@@ -53,6 +52,7 @@ from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
 from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionState
+from allsource.storage.reading.entries import RecentEntries
 
 PARKED_MAX = 8192
 """The most requests that may wait for a leader. All are released when the leader is known, and that must

@@ -8,7 +8,6 @@
     write/     the leader's write path: decide, batch, propose, respond
     read/      the read path: consistency, pages and long polls
     routing/   requests that this node cannot serve now: forwarded, parked or retried
-    entries    a cache of decoded log entries
     faults     handling of internal errors and of protocol violations by peers
     internal   requests that the node itself makes, for system streams
 """

@@ -9,14 +9,14 @@ from unittest import mock
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.log import RaftLog
-from allsource.node.requests.read import scans
-from allsource.node.requests.read.runs import RunsOfPage
 from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model import scavenge
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionViews
 from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.reading import scans
+from allsource.storage.reading.runs import RunsOfPage
 
 _written = LogView.written
 _view_at = DeletionViews.at

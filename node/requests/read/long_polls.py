@@ -21,11 +21,11 @@ from typing import Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
 from allsource.node.requests.context import RequestContext, Source
-from allsource.node.requests.read.filters import subject_of
 from allsource.node.requests.read.waiter_limit import WaiterLimit
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
 from allsource.storage.model.partition import DELETIONS, tag_of
+from allsource.storage.reading.filters import subject_of
 
 WATCHERS_MAX = 50_000
 """The most long polls on a node. It is below the limit on requests in flight, to leave capacity for

@@ -1,160 +1,46 @@
-"""Builds the results of reads: pages of committed events, marks and listings. Events stay encoded.
+"""Builds the result of each kind of read that a node serves from its log.
 
-Every result is bounded by a log index up to which everything is known to be committed, because storage also
-exposes uncommitted entries (see `committed`).
+Listing a stream reads its newest slice, which takes about ten microseconds, so pages of streams and of
+their statistics have their own size limit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
-
+from allsource.cluster.protocol.listing import limit_of, rows_of
 from allsource.cluster.protocol.requests import (
     ListStreams,
     LogRead,
     MarkState,
-    PageRead,
     PartitionPage,
     ReadMark,
-    ReadPartition,
     ReadStats,
-    ReadStream,
-    ReadTag,
     StatsPage,
     StreamPage,
     StreamsPage,
     TagPage,
-    removals_summary,
 )
-from allsource.config.schema import Limits
-from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.read import listing, scans
-from allsource.node.requests.read.committed import info_of, is_until, last_of, newest_slice
-from allsource.node.requests.read.filters import EVERYTHING, Filter
-from allsource.node.requests.read.listing import Listing
-from allsource.node.requests.read.rereads import Rereads
-from allsource.node.requests.read.runs import Axis, RunsOfPage, StreamAxis, TagAxis
-from allsource.node.requests.read.scans import Scan
-from allsource.storage.model.answers import Removals, StreamInfo
-from allsource.storage.model.deletions import INTACT, DeletionViews, Records
-from allsource.storage.model.entry import Entry
-from allsource.storage.model.errors import NotFound, StreamDeleted
-from allsource.storage.model.log import TagHead
-from allsource.storage.model.packing import new_tuple
+from allsource.storage.reading.reader import LogReader
 
 Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage
 
-
-class Log(scans.Log, listing.Log, Records, Protocol):
-    """The part of `Storage` that reads need."""
-
-    def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
+STREAMS_MAX: int = 500
+"""The most streams that one page examines."""
 
 
-class Pages:
-    """Executes reads against storage. `limits` cap every page, whatever the caller asks for. `entries` is
-    the cache in front of `log`."""
-
-    def __init__(self, log: Log, entries: RecentEntries, limits: Limits) -> None:
-        self._log = log
-        self._entries = entries
-        self._limits = limits
-        self._last_positions: dict[int, tuple[int, int]] = {}
-        self._deletions = DeletionViews(log)
-        self._listing = Listing(log, self._deletions)
-        self._rereads = Rereads()
-
-    @property
-    def is_scavenged(self) -> bool:
-        """Whether the log may lack what a read as of an earlier commit index would need."""
-        return self._log.has_deletions
-
-    def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
-        """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
-        return self._entries.at(partition, range(first, last + 1))
+class Pages(LogReader):
+    """The read engine, with the reads that only the native protocol defines."""
 
     def answer(self, request: LogRead, partition: int, bound: int) -> Found:
         """The result of a read as of log index `bound`. Raises `NotFound` or `Corrupt`."""
-        if isinstance(request, ReadStream):
-            return self.read_stream(request, partition, bound)
-        if isinstance(request, ReadPartition):
-            return self.read_partition(request, bound)
-        if isinstance(request, ReadTag):
-            return self.read_tag(request, partition, bound)
+        if isinstance(request, ReadMark):
+            return self.read_mark(request, bound)
         if isinstance(request, ListStreams):
-            return self._listing.streams(request, bound)
+            limit = max(1, min(limit_of(request), STREAMS_MAX))
+            found, next_after, _ = self.streams(partition, request.prefix, request.after, limit, bound)
+            return StreamsPage(partition, rows_of(request, found), next_after)
         if isinstance(request, ReadStats):
-            return self._listing.stats(request, bound)
-        return self.read_mark(request, bound)
-
-    def newest(self, request: PageRead, partition: int, bound: int) -> int:
-        """The last version, tag number or position of what the read addresses, as of log index `bound`."""
-        if isinstance(request, ReadPartition):
-            return self.last_position(partition, bound)
-        if isinstance(request, ReadTag):
-            return self._last_number(partition, request.tag, bound)
-        info = self._info(partition, request.stream, bound)
-        return 0 if info is None else info.current_version
-
-    # -- a stream
-
-    def _info(self, partition: int, stream: str, bound: int) -> StreamInfo | None:
-        head = self._log.head(partition, stream)
-        return None if head is None else info_of(self._log, partition, stream, head, bound)
-
-    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
-        """The stream's metadata and a page of its events. Raises `NotFound` or `StreamDeleted`.
-
-        For a long poll, a deleted stream is an empty one, so that a subscriber learns what it has missed.
-        """
-        stream = request.stream
-        info = self._info(partition, stream, bound)
-        if info is None:
-            raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
-        last, until_us = info.current_version, request.until_us
-        if until_us and info.updated_us > until_us:
-            axis = StreamAxis(self._log, partition, stream)
-            last = last_of(newest_slice(axis, last, lambda found: is_until(found, until_us)))
-        deletions = self._deletions.at(partition, bound)
-        state = INTACT if deletions is None else deletions.state_of(stream)
-        first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
-        is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
-        if is_cacheable and (runs := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
-            return new_tuple(StreamPage, (*info, first + limit if first + limit <= last else 0, True, runs))
-        axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, bound)
-        if is_cacheable and limit:
-            next_from = self._rereads.forward(page, axis, first, last)
-        else:
-            if state.forever and request.waits:
-                raise StreamDeleted(stream, long_poll=True)
-            if not request.waits:
-                state.check_readable(stream, info.current_version)
-            if not request.limit and state is not INTACT:
-                removals = Removals.of(state.first_version, state.deleted_at, state.erased)
-                return StreamPage(*info, 0, request.forward, (removals_summary(removals),))
-            next_from = _collect(
-                page, axis, request.forward, request.from_version, last, state.first_version
-            )
-        return StreamPage(*info, next_from, request.forward, page.finish(state.first_version))
-
-    # -- a tag
-
-    def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
-        """A page of a tag's events, which is empty if the tag has none."""
-        axis = TagAxis(self._log, partition, request.tag)
-        last = self._last_number(partition, request.tag, bound)
-        page = self._page(partition, request, bound)
-        next_from = _collect(page, axis, request.forward, request.from_number, last)
-        return TagPage(request.tag, partition, last, next_from, request.forward, page.finish())
-
-    def _last_number(self, partition: int, tag: str, bound: int) -> int:
-        head = self._log.tag_head(partition, tag)
-        if head is None or head.index <= bound:
-            return 0 if head is None else head.number
-        axis = TagAxis(self._log, partition, tag)
-        return last_of(newest_slice(axis, head.number, lambda found: found.index <= bound))
-
-    # -- a mark
+            return self._stats(request, bound)
+        return self.page(request, partition, bound)
 
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:
         """A mark's position and generation, or zeros if it was never moved."""
@@ -164,57 +50,16 @@ class Pages:
             return MarkState(partition, name, 0, 0, 0)
         return MarkState(partition, name, found.position, found.generation, found.index)
 
-    # -- a partition
-
-    def read_partition(self, request: ReadPartition, bound: int) -> PartitionPage:
-        """A page of the partition's events, forward or backward from a position."""
-        partition, wanted = request.partition, request.from_position
-        last = self.last_position(partition, bound)
-        page = self._page(partition, request, bound, request.prefix)
-        scan = Scan(
-            self._log,
-            self._entries,
-            page,
-            partition=partition,
-            bound=bound,
-            since_us=request.since_us,
-            until_us=request.until_us,
+    def _stats(self, request: ReadStats, bound: int) -> StatsPage:
+        found, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)
+        versions = [info.current_version - info.first_version + 1 for info in found]
+        updates = [info.updated_us for info in found]
+        return StatsPage(
+            request.partition,
+            len(found),
+            sum(versions),
+            max(versions, default=0),
+            min(updates, default=0),
+            max(updates, default=0),
+            next_after,
         )
-        if request.forward:
-            next_from = scan.forward(max(wanted, 1), last)
-        else:
-            next_from = scan.backward(min(wanted or last, last))
-        return PartitionPage(partition, last, next_from, request.forward, page.finish())
-
-    def _page(self, partition: int, request: PageRead, bound: int, prefix: str = "") -> RunsOfPage:
-        wanted = EVERYTHING
-        if request.types or request.not_types or prefix:
-            wanted = Filter(request.types, request.not_types, prefix)
-        has_holes = self._log.has_deletions
-        deletions = self._deletions.at(partition, bound) if has_holes else None
-        return RunsOfPage(
-            self._entries, partition, self._limits, request.limit, wanted, deletions, has_holes
-        )
-
-    def last_position(self, partition: int, bound: int) -> int:
-        """Position of the newest event up to log index `bound`; 0 if there is none."""
-        if bound == 0:
-            return 0
-        known = self._last_positions.get(partition)
-        if known is not None and known[0] == bound:
-            return known[1]
-        position = self._entries.at(partition, [bound])[0].next_position - 1
-        self._last_positions[partition] = (bound, position)
-        return position
-
-
-def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int, first: int = 1) -> int:
-    """Fill a page starting at number `wanted`, and return where the next page starts. With 0, it starts at
-    the first event, or at the newest when reading backward. The events below `first` are deleted."""
-    if page.is_full:  # the caller wants only the metadata
-        return 0
-    if forward:
-        if 0 < wanted < first:
-            page.deleted += max(0, min(first, last + 1) - wanted)
-        return page.forward(axis, max(wanted, first), last)
-    return page.backward(axis, min(wanted or last, last), first)

@@ -21,7 +21,6 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.log_view import Indexes, LogView
@@ -52,6 +51,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
 from allsource.storage.model.times import rfc3339
+from allsource.storage.reading.entries import RecentEntries
 
 RUN_US = 10_000
 """Approximate time limit of one run. An append costs from 20 us to, with thousands of events, 10 ms, and

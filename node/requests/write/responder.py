@@ -19,7 +19,6 @@ from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.pending import PendingAppends, WaitingRetry
 from allsource.node.requests.write.service_rate import ServiceRate
@@ -27,6 +26,7 @@ from allsource.storage.model.append import result_of_retry
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import Lineage, current_history, history_at
+from allsource.storage.reading.entries import RecentEntries
 
 ANSWERED_AT_ONCE = 64
 """Appends that get their response in one step of a time slice."""

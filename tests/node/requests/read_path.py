@@ -21,7 +21,6 @@ from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.storage.memory import MemoryStorage
@@ -32,6 +31,7 @@ from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import tag_of
+from allsource.storage.reading.entries import RecentEntries
 from tests.storage.logs import new_append
 
 

@@ -4,7 +4,6 @@ import pytest
 
 from allsource.cluster.protocol.requests import ListStreams, ReadPartition, ReadStream, ReadTag, read_from
 from allsource.config.schema import Limits
-from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.read.pages import Pages
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model import deletions
@@ -12,6 +11,7 @@ from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import OWN, tag_of
+from allsource.storage.reading.entries import RecentEntries
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, TAG, A, Writer
 

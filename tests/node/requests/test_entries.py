@@ -7,8 +7,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from allsource.node.requests.entries import KEPT_AFTER_A_READ, RecentEntries
 from allsource.storage.model.entry import Entry
+from allsource.storage.reading.entries import KEPT_AFTER_A_READ, RecentEntries
 from tests.storage.logs import LogModel
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPage, StreamsPage
-from allsource.node.requests.read import listing as module
+from allsource.node.requests.read import pages as module
 from allsource.storage.model.answers import StreamInfo
 from tests.node.requests.read_path import Log
 

@@ -21,7 +21,6 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read import reads as reads_module
-from allsource.node.requests.read import runs as runs_module
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import Entry, Mark
 from allsource.storage.model.errors import (
@@ -33,6 +32,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.log import StreamHead, StreamSlice
+from allsource.storage.reading import runs as runs_module
 from tests.node.requests.read_path import Log
 from tests.storage.logs import new_append
 

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import of_types
-from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.read import runs as runs_module
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.events import Event
+from allsource.storage.reading import runs as runs_module
+from allsource.storage.reading.entries import RecentEntries
 from tests.node.requests.read_path import Log
 
 TYPES = ("Opened", "Paid", "Closed")

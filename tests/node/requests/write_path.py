@@ -12,7 +12,6 @@ from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.memory import MemoryStorage
@@ -21,6 +20,7 @@ from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import PartitionWrite
+from allsource.storage.reading.entries import RecentEntries
 from tests.node.appends import events
 from tests.storage.logs import new_append
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from allsource.node.requests.read.runs import Axis, Slices, StreamAxis
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.reading.runs import Axis, Slices, StreamAxis
 
 
 def info_of(log: Slices, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from allsource.cluster.protocol.requests import WITH_NOTICES
 from allsource.storage.model.deletions import record_in
 from allsource.storage.model.entry import Entry, Part, PlacedPart
+from allsource.storage.model.pages import WITH_NOTICES
 from allsource.storage.model.partition import DELETIONS
 
 

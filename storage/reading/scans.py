@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.read.runs import RunsOfPage
 from allsource.storage.model.entry import GAP, Entry
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.runs import RunsOfPage
 
 _BYTES_AT_FIRST = 128 << 10
 """Bytes of records in a page's first fetch. It is small, because the page may need only ten events."""

@@ -18,16 +18,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from allsource.cluster.protocol.requests import Run, deletion_summary
 from allsource.config.schema import Limits
-from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.read.filters import EVERYTHING, Filter
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
 from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart, is_filler
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.pages import Run, deletion_summary
 from allsource.storage.model.partition import tag_of
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.filters import EVERYTHING, Filter
 
 WORK_BYTES_MAX = 16 << 20
 """The most entry memory fetched for one page. That takes about 40 ms if the entries are all headers."""

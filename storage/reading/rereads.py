@@ -12,10 +12,10 @@ ends at a chunk boundary, where the next run would start anyway.
 
 from __future__ import annotations
 
-from allsource.node.requests.read.runs import RunsOfPage, StreamAxis
 from allsource.storage.model.pages import CachedRuns, Run
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
+from allsource.storage.reading.runs import RunsOfPage, StreamAxis
 
 BYTES_MAX = 8 << 20
 """Memory for each of the cache's two generations, shared by all streams of a node."""

@@ -1,0 +1,14 @@
+"""reading: the read engine, which nodes and embedded stores share.
+
+It finds the events of a stream, a tag or a partition through the indexes of a `Storage`, and passes over
+deleted ones. The caller decides up to which log index a read may see.
+
+Modules
+    reader     `LogReader`: builds the page for each kind of read, and lists streams
+    runs       collects a page's events from chunks, within the page's limits
+    scans      reads a partition by position and time
+    filters    selects parts of entries by event type and stream prefix
+    committed  finds the end of a stream or tag as of a log index
+    entries    a cache of decoded log entries
+    rereads    a cache of the last page read from each stream
+"""

@@ -1,0 +1,215 @@
+"""`LogReader`: builds pages of events and listings of streams. Events stay encoded.
+
+Every result is bounded by a log index up to which everything is known to be committed, because storage also
+exposes uncommitted entries (see `committed`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from allsource.config.schema import Limits
+from allsource.storage.model.answers import Removals, StreamInfo
+from allsource.storage.model.deletions import INTACT, DeletionViews, Records, listed
+from allsource.storage.model.entry import Entry
+from allsource.storage.model.errors import NotFound, StreamDeleted
+from allsource.storage.model.log import StreamHead, TagHead
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.pages import (
+    PageRead,
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+    StreamPage,
+    TagPage,
+    removals_summary,
+)
+from allsource.storage.model.partition import OWN, POLICY_STREAM
+from allsource.storage.reading import scans
+from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.filters import EVERYTHING, Filter
+from allsource.storage.reading.rereads import Rereads
+from allsource.storage.reading.runs import Axis, RunsOfPage, Slices, StreamAxis, TagAxis
+from allsource.storage.reading.scans import Scan
+
+
+class Log(scans.Log, Slices, Records, Protocol):
+    """The part of `Storage` that reads need."""
+
+    def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
+
+    def streams(
+        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
+    ) -> list[tuple[str, StreamHead]]: ...
+
+
+class LogReader:
+    """Executes reads against storage. `limits` cap every page, whatever the caller asks for. `entries` is
+    the cache in front of `log`."""
+
+    def __init__(self, log: Log, entries: RecentEntries, limits: Limits) -> None:
+        self._log = log
+        self._entries = entries
+        self._limits = limits
+        self._last_positions: dict[int, tuple[int, int]] = {}
+        self.deletions = DeletionViews(log)
+        self._rereads = Rereads()
+
+    @property
+    def is_scavenged(self) -> bool:
+        """Whether the log may lack what a read as of an earlier commit index would need."""
+        return self._log.has_deletions
+
+    def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
+        """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
+        return self._entries.at(partition, range(first, last + 1))
+
+    def page(self, request: PageRead, partition: int, bound: int) -> StreamPage | PartitionPage | TagPage:
+        """The page as of log index `bound`. Raises `NotFound`, `StreamDeleted` or `Corrupt`."""
+        if isinstance(request, ReadStream):
+            return self.read_stream(request, partition, bound)
+        if isinstance(request, ReadPartition):
+            return self.read_partition(request, bound)
+        return self.read_tag(request, partition, bound)
+
+    def newest(self, request: PageRead, partition: int, bound: int) -> int:
+        """The last version, tag number or position of what the read addresses, as of log index `bound`."""
+        if isinstance(request, ReadPartition):
+            return self.last_position(partition, bound)
+        if isinstance(request, ReadTag):
+            return self._last_number(partition, request.tag, bound)
+        info = self._info(partition, request.stream, bound)
+        return 0 if info is None else info.current_version
+
+    # -- a stream
+
+    def _info(self, partition: int, stream: str, bound: int) -> StreamInfo | None:
+        head = self._log.head(partition, stream)
+        return None if head is None else info_of(self._log, partition, stream, head, bound)
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
+        """The stream's metadata and a page of its events. Raises `NotFound` or `StreamDeleted`.
+
+        For a long poll, a deleted stream is an empty one, so that a subscriber learns what it has missed.
+        """
+        stream = request.stream
+        info = self._info(partition, stream, bound)
+        if info is None:
+            raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
+        last, until_us = info.current_version, request.until_us
+        if until_us and info.updated_us > until_us:
+            axis = StreamAxis(self._log, partition, stream)
+            last = last_of(newest_slice(axis, last, lambda found: is_until(found, until_us)))
+        deletions = self.deletions.at(partition, bound)
+        state = INTACT if deletions is None else deletions.state_of(stream)
+        first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
+        is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
+        if is_cacheable and (runs := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
+            return new_tuple(StreamPage, (*info, first + limit if first + limit <= last else 0, True, runs))
+        axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, bound)
+        if is_cacheable and limit:
+            next_from = self._rereads.forward(page, axis, first, last)
+        else:
+            if state.forever and request.waits:
+                raise StreamDeleted(stream, long_poll=True)
+            if not request.waits:
+                state.check_readable(stream, info.current_version)
+            if not request.limit and state is not INTACT:
+                removals = Removals.of(state.first_version, state.deleted_at, state.erased)
+                return StreamPage(*info, 0, request.forward, (removals_summary(removals),))
+            next_from = _collect(
+                page, axis, request.forward, request.from_version, last, state.first_version
+            )
+        return StreamPage(*info, next_from, request.forward, page.finish(state.first_version))
+
+    # -- a tag
+
+    def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
+        """A page of a tag's events, which is empty if the tag has none."""
+        axis = TagAxis(self._log, partition, request.tag)
+        last = self._last_number(partition, request.tag, bound)
+        page = self._page(partition, request, bound)
+        next_from = _collect(page, axis, request.forward, request.from_number, last)
+        return TagPage(request.tag, partition, last, next_from, request.forward, page.finish())
+
+    def _last_number(self, partition: int, tag: str, bound: int) -> int:
+        head = self._log.tag_head(partition, tag)
+        if head is None or head.index <= bound:
+            return 0 if head is None else head.number
+        axis = TagAxis(self._log, partition, tag)
+        return last_of(newest_slice(axis, head.number, lambda found: found.index <= bound))
+
+    # -- a listing
+
+    def streams(
+        self, partition: int, prefix: str, after: str, limit: int, bound: int
+    ) -> tuple[list[StreamInfo], str, int]:
+        """Examine `limit` streams in the order of their names. Returns those that exist and are listed, the
+        `after` of the next page (empty at the end), and the index of the newest append to any of them."""
+        heads = self._log.streams(partition, prefix=prefix, after=after, limit=limit)
+        infos = [info_of(self._log, partition, stream, head, bound) for stream, head in heads]
+        found = [info for info in infos if info is not None]
+        if (view := self.deletions.at(partition, bound)) is not None:
+            found = listed(found, view.state_of, prefix)
+        elif prefix[:1] != OWN:
+            found = [info for info in found if info.stream != POLICY_STREAM]
+        next_after = heads[-1][0] if len(heads) == limit else ""
+        return found, next_after, max([head.index for _, head in heads], default=0)
+
+    # -- a partition
+
+    def read_partition(self, request: ReadPartition, bound: int) -> PartitionPage:
+        """A page of the partition's events, forward or backward from a position."""
+        partition, wanted = request.partition, request.from_position
+        last = self.last_position(partition, bound)
+        page = self._page(partition, request, bound, request.prefix)
+        scan = Scan(
+            self._log,
+            self._entries,
+            page,
+            partition=partition,
+            bound=bound,
+            since_us=request.since_us,
+            until_us=request.until_us,
+        )
+        if request.forward:
+            next_from = scan.forward(max(wanted, 1), last)
+        else:
+            next_from = scan.backward(min(wanted or last, last))
+        return PartitionPage(partition, last, next_from, request.forward, page.finish())
+
+    def _page(self, partition: int, request: PageRead, bound: int, prefix: str = "") -> RunsOfPage:
+        wanted = EVERYTHING
+        if request.types or request.not_types or prefix:
+            wanted = Filter(request.types, request.not_types, prefix)
+        has_holes = self._log.has_deletions
+        deletions = self.deletions.at(partition, bound) if has_holes else None
+        return RunsOfPage(
+            self._entries, partition, self._limits, request.limit, wanted, deletions, has_holes
+        )
+
+    def last_position(self, partition: int, bound: int) -> int:
+        """Position of the newest event up to log index `bound`; 0 if there is none."""
+        if bound == 0:
+            return 0
+        known = self._last_positions.get(partition)
+        if known is not None and known[0] == bound:
+            return known[1]
+        position = self._entries.at(partition, [bound])[0].next_position - 1
+        self._last_positions[partition] = (bound, position)
+        return position
+
+
+def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int, first: int = 1) -> int:
+    """Fill a page starting at number `wanted`, and return where the next page starts. With 0, it starts at
+    the first event, or at the newest when reading backward. The events below `first` are deleted."""
+    if page.is_full:  # the caller wants only the metadata
+        return 0
+    if forward:
+        if 0 < wanted < first:
+            page.deleted += max(0, min(first, last + 1) - wanted)
+        return page.forward(axis, max(wanted, first), last)
+    return page.backward(axis, min(wanted or last, last), first)
