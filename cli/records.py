@@ -103,6 +103,14 @@ class Splitter:
         if last and self._array:
             raise InvalidRequest(f"line {self.line}: the input is cut off: the array lacks its closing ]")
 
+    def can_skip(self, lines: bytes) -> bool:
+        """Whether these lines, which each hold one object, would be records if they were fed next."""
+        return not self._rest and self._array is None and len(lines) <= self._bytes_max
+
+    def skip(self, count: int) -> None:
+        """Pass over `count` such lines, which the caller has parsed."""
+        self.line, self._gap = self.line + count, 0
+
     def _skip_gap(self, text: bytes, at: int) -> int:
         end = _end_of(_GAP, text, at)
         self.line += text.count(b"\n", at, end)

@@ -31,8 +31,8 @@ class Completeness:
             raise _cut_off("another export begins here, but the previous one")
         self.in_export, self.events, self._is_whole = True, 0, False
 
-    def event(self) -> None:
-        self.events += 1
+    def event(self, count: int = 1) -> None:
+        self.events += count
         self._is_whole = not self.in_export
 
     def skipped_to(self, end: SectionEnd) -> None:

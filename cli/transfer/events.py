@@ -14,6 +14,7 @@ import base64
 import json
 from collections.abc import Callable
 from hashlib import blake2b
+from itertools import count, repeat
 
 from allsource.cli.event_fields import (
     EVENT_KEYS,
@@ -26,10 +27,11 @@ from allsource.cli.event_fields import (
 )
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.foreign import FieldNames, time_in
-from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.lines import Stored, event_lines_in
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_stream_id
 
 REMEMBERED_IDS = 100_000
@@ -97,6 +99,32 @@ class EventReader:
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
+
+    def read_exported(self, text: bytes, first_line: int) -> list[Stored] | None:
+        """What `read` returns for each of these lines of an export, parsed and validated by columns. None
+        if a line needs `read`, which also explains errors."""
+        if (lines := event_lines_in(text)) is None:
+            return None
+        try:
+            for stream in set(lines.streams):
+                check_stream_id(stream)
+            times = dict.fromkeys(lines.timestamps, 0)
+            if self._keep_times:
+                times = {
+                    one: time_in({"timestamp": json.dumps(one).encode()}, "timestamp") for one in times
+                }
+        except InvalidRequest:
+            return None
+        places = map(new_tuple, repeat(Place), zip(count(first_line), repeat(0)))
+        rows = zip(
+            lines.streams,
+            lines.versions,
+            lines.events,
+            places,
+            map(times.get, lines.timestamps),
+            strict=False,
+        )
+        return list(map(new_tuple, repeat(Stored), rows))
 
     def _time_in(self, fields: Fields, key: str) -> int:
         return time_in(fields, key) if self._keep_times else 0

@@ -21,8 +21,8 @@ from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.lines import (
     Header,
     SectionEnd,
-    event_bytes,
     founding_digest,
+    lines_of,
     new_export_id,
     other_bytes,
 )
@@ -37,7 +37,7 @@ from allsource.cli.transfer.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
-from allsource.client import Client, Event, Subscription
+from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
 from allsource.storage.model.partition import DELETIONS
@@ -292,7 +292,7 @@ class Export:
         try:
             async with reporting_outages(events):
                 async for exported, cursor in self._batches(events, now):
-                    if text := b"".join(map(event_bytes, exported)):
+                    if text := lines_of(StoredBatch.of_events(exported)):
                         sink.write(text)
                     size += len(text)
                     self._count += len(exported)

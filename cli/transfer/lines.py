@@ -22,16 +22,20 @@ The cursor ends in `...` if the export was not finished there.
 from __future__ import annotations
 
 import base64
-from functools import lru_cache
+import re
+from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any, NamedTuple
+from itertools import repeat
+from typing import Annotated, Any, NamedTuple
 from uuid import uuid4
 
 import msgspec
+from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cli.records import Place
-from allsource.client import Event, InvalidRequest, NewEvent
+from allsource.client import EventBatch, InvalidRequest, NewEvent, StoredBatch
 from allsource.storage.model.events import BINARY
+from allsource.storage.model.json_text import all_json
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.times import rfc3339
 
@@ -102,70 +106,99 @@ class Stored(NamedTuple):
     """The time to store it with; 0 for the time of the import."""
 
 
-_raw = msgspec.json.Decoder(msgspec.Raw)
+class _Line(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """An event line, with its keys in order. Unset keys are omitted."""
+
+    id: str
+    stream: str
+    version: Annotated[int, msgspec.Meta(ge=1, lt=10**18)]
+    partition: int
+    position: int
+    tag: str | UnsetType = UNSET
+    tag_number: int | UnsetType = UNSET
+    type: str = ""
+    timestamp: str = ""
+    erased: bool | UnsetType = UNSET
+    data: Raw = Raw()
+    encoding: str | UnsetType = UNSET
+    metadata: Raw | UnsetType = UNSET
+    metadata_encoding: str | UnsetType = UNSET
+
+
+class EventLines(NamedTuple):
+    """Consecutive event lines as columns."""
+
+    streams: list[str]
+    versions: list[int]
+    timestamps: list[str]
+    events: EventBatch
+
+
 _header = msgspec.json.Decoder(Header)
 _mark = msgspec.json.Decoder(SectionEnd)
-_members = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_members = msgspec.json.Decoder(dict[str, Raw])
+_decode_lines = msgspec.json.Decoder(_Line).decode_lines
 _encode = msgspec.json.Encoder().encode
+_encode_lines = msgspec.json.Encoder().encode_lines
 
-_EVENT = (
-    b'{"id":"%b","stream":%b,"version":%d,"partition":%d,"position":%d%b,"type":%b,"timestamp":"%b"%b%b}\n'
-)
+EVENT_LINES = re.compile(rb'^((?:\{"id":".*+\n){8,1000}+)', re.MULTILINE)
+"""Matches enough lines that are worth passing to `event_lines_in`."""
 
 
 # -- writing
 
 
-def event_bytes(event: Event) -> bytes:
-    """Encode an event as a line, including the newline."""
-    id_ = event.id.hex()  # `UUID` would double the time
-    tag = b""
-    if event.tag_number:
-        tag = b',"tag":%b,"tag_number":%d' % (_encode(tag_of(event.stream)), event.tag_number)
-    return _EVENT % (
-        f"{id_[:8]}-{id_[8:12]}-{id_[12:16]}-{id_[16:20]}-{id_[20:]}".encode(),
-        _encode(event.stream),
-        event.version,
-        event.partition,
-        event.position,
-        tag,
-        _type_text(event.type),
-        rfc3339(event.timestamp_us).encode(),
-        _data(event),
-        _metadata(event.metadata) if event.metadata else b"",
-    )  # fmt: skip
+def lines_of(batch: StoredBatch) -> bytes:
+    """Encode each event as a line, including the newline."""
+    times = {time_us: rfc3339(time_us) for time_us in set(batch.timestamps_us)}
+    columns: tuple[Iterable[Any], ...] = (
+        uuid_texts(batch.ids),
+        batch.streams,
+        batch.versions,
+        batch.partitions,
+        batch.positions,
+        [
+            tag_of(one) if number else UNSET
+            for one, number in zip(batch.streams, batch.tag_numbers, strict=True)
+        ],
+        [number or UNSET for number in batch.tag_numbers],
+        batch.types,
+        map(times.get, batch.timestamps_us),
+        repeat(UNSET),
+        map(Raw, batch.data),
+        repeat(UNSET),
+        [Raw(raw) if raw else UNSET for raw in batch.metadata],
+    )
+    lines = list(map(_Line, *columns))
+    if BINARY in batch.encodings or not _fit(batch.data):
+        for line, raw, encoding, erased in zip(
+            lines, batch.data, batch.encodings, batch.erased, strict=True
+        ):
+            if encoding == BINARY or not _fit((raw,)):
+                line.data, line.erased = _base64(raw), erased or UNSET
+                line.encoding = "base64" if encoding == BINARY else "json+base64"
+    if b"null" in batch.metadata or not _fit(tuple(filter(None, batch.metadata))):
+        for line, raw in zip(lines, batch.metadata, strict=True):
+            if raw == b"null" or (raw and not _fit((raw,))):
+                line.metadata, line.metadata_encoding = _base64(raw), "base64"
+    return _encode_lines(lines)
 
 
-@lru_cache(maxsize=256)
-def _type_text(type_: str) -> bytes:
-    return _encode(type_)
+def uuid_texts(ids: Iterable[bytes]) -> list[str]:
+    """The ids in the text form of a UUID. `UUID` would take four times as long."""
+    return [f"{x[:8]}-{x[8:12]}-{x[12:16]}-{x[16:20]}-{x[20:]}" for x in map(bytes.hex, ids)]
 
 
-def _data(event: Event) -> bytes:
-    if event.encoding == BINARY:
-        return b',"data":"%b","encoding":"base64"' % base64.b64encode(event.data)
-    if _fits(event.data):
-        return b',"data":%b' % event.data
-    erased = b',"erased":true' if event.erased else b""
-    return b'%b,"data":"%b","encoding":"json+base64"' % (erased, base64.b64encode(event.data))
-
-
-def _metadata(raw: bytes) -> bytes:
-    if raw != b"null" and _fits(raw):
-        return b',"metadata":%b' % raw
-    return b',"metadata":"%b","metadata_encoding":"base64"' % base64.b64encode(raw)
-
-
-def _fits(raw: bytes) -> bool:
-    """Whether `raw` is JSON text that survives embedding in a line byte for byte."""
-    if b"\n" in raw or b"\r" in raw:
+def _fit(texts: tuple[bytes, ...]) -> bool:
+    """Whether all are JSON texts that survive embedding in a line byte for byte."""
+    joined = b"".join(texts)
+    if b"\n" in joined or b"\r" in joined:
         return False
-    try:
-        if not raw.isascii():
-            raw.decode()
-        return bytes(_raw.decode(raw)) == raw
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return False
+    return tuple(map(bytes.strip, texts)) == texts and all_json(texts)
+
+
+def _base64(raw: bytes) -> Raw:
+    return Raw(b'"%b"' % base64.b64encode(raw))
 
 
 def other_bytes(line: Header | SectionEnd) -> bytes:
@@ -193,6 +226,29 @@ def header_in(line: bytes) -> Header | None:
             f"the export has format {header.allsource_export}, but this version reads only format {FORMAT}"
         )
     return header
+
+
+def event_lines_in(text: bytes) -> EventLines | None:
+    """Parse valid event lines that are exactly as `lines_of` writes them, and have nothing in base64.
+    Returns None for any other text, which the caller reads record by record."""
+    try:
+        text.decode()
+        lines = _decode_lines(text)
+        if len(lines) != text.count(b"\n") or _encode_lines(lines) != text:
+            return None
+        if any((line.encoding, line.metadata_encoding, line.erased) != (UNSET,) * 3 for line in lines):
+            return None
+        metadata = [b"" if line.metadata is UNSET else bytes(line.metadata) for line in lines]
+        events = EventBatch(
+            [line.type for line in lines],
+            [bytes(line.data) for line in lines],
+            [b"" if raw == b"null" else raw for raw in metadata],
+            ids=[bytes.fromhex(line.id.replace("-", "")) for line in lines],
+        )
+    except (ValueError, RecursionError, InvalidRequest):
+        return None
+    streams, versions = [line.stream for line in lines], [line.version for line in lines]
+    return EventLines(streams, versions, [line.timestamp for line in lines], events)
 
 
 def section_end_in(line: bytes) -> SectionEnd | None:

@@ -34,7 +34,7 @@ from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.foreign import FieldNames
-from allsource.cli.transfer.lines import Header, Stored, header_in, other_bytes, section_end_in
+from allsource.cli.transfer.lines import EVENT_LINES, Header, Stored, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
@@ -165,7 +165,7 @@ class Import:
             source = ReadAhead(text_of(file), notify)
             while (text := _taken(source, splitter)) is not None:
                 if text:
-                    await self._take(client, splitter.feed(text))
+                    await self._take(client, self._records(splitter, text))
                     self.progress.passed(
                         0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None
                     )
@@ -187,6 +187,26 @@ class Import:
             raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._completeness.in_export and not self._completeness.events:
             note("allsource: the export has no events")
+
+    def _records(self, splitter: Splitter, text: bytes) -> Iterator[Record]:
+        """Yield the records of a text, except the event lines that can be read together."""
+        for number, piece in enumerate(EVENT_LINES.split(text)):
+            if not (number % 2 and self._read_together(splitter, piece)):
+                yield from splitter.feed(piece)
+
+    def _read_together(self, splitter: Splitter, lines: bytes) -> bool:
+        """Add these lines to what is to be stored, if they are plain event lines of an export."""
+        part = self._part
+        if part is None or part.header is None or part.imported is not None or not splitter.can_skip(lines):
+            return False
+        if (events := self._reader.read_exported(lines, splitter.line)) is None:
+            return False
+        splitter.skip(len(events))
+        self._completeness.event(len(events))
+        self._last_line = events[-1].place.line
+        part.size += len(lines)
+        part.events += events
+        return True
 
     async def _take(self, client: Client, records: Iterator[Record]) -> None:
         try:

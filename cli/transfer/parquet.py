@@ -15,17 +15,16 @@ from collections.abc import Sequence
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from uuid import UUID
 
 import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from allsource.cli.transfer.lines import Header
-from allsource.client import Event, InvalidRequest
+from allsource.cli.transfer.lines import Header, uuid_texts
+from allsource.client import Event, InvalidRequest, StoredBatch
 from allsource.storage.files.durable import fsync, fsync_directory
 from allsource.storage.model.events import JSON
-from allsource.storage.model.json_text import check_json
+from allsource.storage.model.json_text import all_json, is_json
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.times import rfc3339
 
@@ -116,7 +115,8 @@ class Dataset:
         for day, events in days.items():
             folder = self._directory / f"day={rfc3339(day * _DAY_US)[:10]}"
             folder.mkdir(exist_ok=True)
-            self._write(table_of(events), section, folder / f"part-{section.number:06d}.parquet")
+            table = table_of(StoredBatch.of_events(events))
+            self._write(table, section, folder / f"part-{section.number:06d}.parquet")
         fsync_directory(self._directory)
         self.last, self._events, self._size = section, [], 0
 
@@ -140,33 +140,40 @@ def _section_in(path: Path) -> Section:
         ) from None
 
 
-def table_of(events: Sequence[Event]) -> pa.Table:
+def table_of(batch: StoredBatch) -> pa.Table:
     """One row for each event. JSON is text; anything else is in the binary columns, so that a query over
     the text columns never meets invalid JSON."""
-    data = [_json_text(event.data) if event.encoding == JSON else None for event in events]
-    metadata = [_json_text(event.metadata) for event in events]
+    data, data_binary = _by_kind(batch.data, batch.encodings)
+    metadata, metadata_binary = _by_kind(batch.metadata, (JSON,) * len(batch))
+    tags = {stream: tag_of(stream) or None for stream in set(batch.streams)}
     columns = {
-        **{name: [getattr(e, name) for e in events] for name in ("stream", "version", "type", "erased")},
-        **{name: [getattr(e, name) for e in events] for name in ("partition", "position")},
-        "timestamp": [e.timestamp_us for e in events],
+        "stream": batch.streams,
+        "version": batch.versions,
+        "type": batch.types,
+        "timestamp": batch.timestamps_us,
         "data": data,
         "metadata": metadata,
-        "data_binary": [None if text or e.erased else e.data for e, text in zip(events, data, strict=True)],
-        "metadata_binary": [
-            None if text else e.metadata or None for e, text in zip(events, metadata, strict=True)
+        "data_binary": [
+            None if erased else raw for raw, erased in zip(data_binary, batch.erased, strict=True)
         ],
-        "id": [str(UUID(bytes=e.id)) for e in events],
-        "tag": [tag_of(e.stream) or None for e in events],
-        "tag_number": [e.tag_number or None for e in events],
+        "metadata_binary": [raw or None for raw in metadata_binary],
+        "erased": batch.erased,
+        "id": uuid_texts(batch.ids),
+        "partition": batch.partitions,
+        "position": batch.positions,
+        "tag": [tags[stream] for stream in batch.streams],
+        "tag_number": [number or None for number in batch.tag_numbers],
     }
     return pa.Table.from_pydict(columns, schema=SCHEMA)
 
 
-def _json_text(raw: bytes) -> str | None:
-    if not raw:
-        return None
-    try:
-        check_json(raw, "")
-    except InvalidRequest:
-        return None
-    return raw.decode()
+def _by_kind(
+    column: Sequence[bytes], encodings: Sequence[int]
+) -> tuple[list[bytes | None], list[bytes | None]]:
+    """Split a column into one with its JSON texts, and one with its other values."""
+    are_valid = all_json(tuple(filter(None, column)))
+    texts = [
+        raw if raw and encoding == JSON and (are_valid or is_json(raw)) else None
+        for raw, encoding in zip(column, encodings, strict=True)
+    ]
+    return texts, [None if text else raw for raw, text in zip(column, texts, strict=True)]

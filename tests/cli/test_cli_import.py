@@ -17,7 +17,7 @@ from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Splitter
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.source import text_of
-from allsource.client import InvalidRequest, NewEvent, Unavailable
+from allsource.client import EventBatch, InvalidRequest, NewEvent, Unavailable
 from allsource.node.http import json_bodies
 from allsource.testing.node import MemoryNode
 
@@ -141,7 +141,7 @@ def test_an_export_that_fails_before_its_first_event_creates_and_changes_no_file
     new, old = cli.file.with_name("new"), cli.file.with_name("old")
     assert cli("export", old)[0] == 0
     old.write_bytes(torn := old.read_bytes()[:-5])
-    monkeypatch.setattr("allsource.cli.transfer.export.event_bytes", fail)
+    monkeypatch.setattr("allsource.cli.transfer.export.lines_of", fail)
     assert [cli("export", file)[0] for file in (new, old)] == [1, 1]
     assert (new.exists(), old.read_bytes()) == (False, torn)
 
@@ -286,3 +286,18 @@ def test_every_way_in_rejects_the_same_values(stored):
 def test_a_duplicate_key_of_the_event_is_rejected(stored, twice):
     with pytest.raises(InvalidRequest, match="twice"):
         stored(twice, bytes)
+
+
+def test_a_long_export_is_imported_resumed_and_rejected_at_the_right_line(cli, tmp_path, capsys):
+    with MemoryNode() as node, node.blocking_client() as client:
+        client.append("s", batch := EventBatch.json("T", range(2500)))
+        client.append("s", binary := NewEvent("B", b"\xff", encoding=1))
+        assert Commands(node, tmp_path, capsys)("export", tmp_path / "long")[0] == 0
+    text = (tmp_path / "long").read_bytes()
+    line = text.count(b"\n", 0, text.index(b'"data":1700}')) + 1
+    status, printed = cli.load(text.replace(b'"data":1700}', b'"data":1700,"x":1}'))
+    assert (status, f"line {line}:" in printed, cli.data()) == (1, True, list(range(1700)))
+    assert cli.load(text)[0] == 0
+    status, printed = cli.load(text)
+    assert (status, "2,501" in printed) == (0, True)
+    assert [NewEvent.again(event) for event in cli.events()] == [*batch, binary]

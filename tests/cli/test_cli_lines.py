@@ -10,21 +10,25 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.event_fields import fields_of
-from allsource.cli.records import Place, Record
+from allsource.cli.records import Place, Record, Splitter
 from allsource.cli.show import event_json
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.lines import (
     Header,
     SectionEnd,
     Stored,
-    event_bytes,
     header_in,
+    lines_of,
     other_bytes,
     section_end_in,
 )
 from allsource.cli.transfer.sections import sink_for, what_is_in
-from allsource.client import Event, InvalidRequest, NewEvent
+from allsource.client import Event, InvalidRequest, NewEvent, StoredBatch
 from allsource.storage.model.events import BINARY, JSON, new_event_id
+
+
+def event_bytes(event: Event) -> bytes:
+    return lines_of(StoredBatch.of_events([event]))
 
 
 def event_in(line: bytes) -> Stored:
@@ -152,3 +156,47 @@ def test_marks_are_distinguished_from_events() -> None:
     assert [header_in(line) is not None for line in lines] == [True, False, False]
     assert [section_end_in(line) is not None for line in lines] == [False, True, False]
     assert list(accumulate(map(len, lines)))[-1] == len(b"".join(lines))
+
+
+def test_an_event_has_the_same_line_in_any_batch() -> None:
+    events = [
+        stored(b"1"),
+        stored(b" 1", b"null"),
+        stored(b""),
+        stored(b"1", b"\xff", BINARY),
+        stored(b"2", b"3"),
+    ]
+    assert lines_of(StoredBatch.of_events(events)) == b"".join(map(event_bytes, events))
+
+
+@pytest.mark.parametrize("keep_times", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new", "is_plain"),
+    [
+        (b"", b"", True),
+        (b'"metadata":[1]', b'"metadata":null', True),
+        (b'"data":2', b'"data":{"a" : "\xc3\xa9"}', True),
+        (b'"data":2', b'"data":[\n{"id":"x"}]', False),
+        (b'"data":2', b'"data":"AA==","encoding":"base64"', False),
+        (b'"data":2', b'"data":2,"encoding":""', False),
+        (b'"data":2', b'"erased":true,"data":null', False),
+        (b'"data":2', b'"data":2,"data":3', False),
+        (b'"data":2', b'"data":2,"other":3', False),
+        (b',"data":2', b"", False),
+        (b'"metadata":[1]', b'"metadata":"\xff"', False),
+        (b'"stream":"{a}b"', b'"stream":""', False),
+        (b'"type":"T', b'"type":"\\n', False),
+        (b'"version":3', b'"version":-3', False),
+        (b'{"id":"', b'{"id":"00', False),
+        (b"}\n", b"}\r\n", False),
+    ],
+)
+def test_lines_that_are_read_together_mean_the_same_as_alone(old, new, is_plain, keep_times) -> None:
+    text = event_bytes(stored(b"1")) + event_bytes(stored(b"2", b"[1]")).replace(old, new)
+    assert new in text
+    reader = EventReader(keep_times=keep_times)
+    together = reader.read_exported(text, 1)
+    assert (together is not None) == is_plain
+    if is_plain:
+        records = Splitter(1 << 20).feed(text)
+        assert together == [reader.read(one, fields_of(one), in_export=True) for one in records]
