@@ -78,6 +78,7 @@ MODULES: dict[str, str] = {
     "cluster.session": "cluster.protocol.session cluster.protocol.node_session",
     "cluster.transport.entrance": "cluster.transport.accept_policy",
     "cluster.transport.greeting": "cluster.transport.tls_probe",
+    "cluster.transport.principal": "cluster.budgets.request_inbox",
     "cluster.transport.ration": "cluster.transport.accept_budget",
     "cluster.transport.sluice": "cluster.transport.tls_throttle",
     "config.exposure": "config.file_permissions",

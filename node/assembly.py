@@ -309,9 +309,14 @@ def build_node(
     me = settings.node(node_id)
     native_at, http_at = listen_address(settings, me), http_listen_address(settings, me)
     server = Server(
-        NativeHandler(participation, users.named, accounts, instruments.refused, audit)
-        if users is not None
-        else NativeHandler(participation, audit=audit),
+        NativeHandler(
+            participation,
+            users.named if users is not None else _no_user,
+            accounts,
+            instruments.refused,
+            audit,
+            Faults(log, instruments, clocks.steady).met,
+        ),
         _acceptor(
             settings,
             identity,
@@ -328,7 +333,6 @@ def build_node(
         held_bytes_max=settings.limits.held_bytes_max,
         connections_max=caps.clients,
         unauthenticated_max=caps.unauthenticated,
-        on_fault=Faults(log, instruments, clocks.steady).met,
         on_refusal=incarnation_check.refused_by,
         on_violation=ProtocolViolations(log, instruments, clocks.steady).heard,
         on_error=partial(_log_rejected_connection, ClientErrorLog(log)),

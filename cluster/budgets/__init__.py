@@ -5,7 +5,7 @@ time in.
   unauthenticated  limits the connections that have not finished their handshake
   time_slices      shares a time budget per loop iteration among all requested work
   fair_queue       decides which user's work runs next
-  request_inbox    feeds one connection's requests to the node in small steps
+  request_inbox    feeds one caller's requests to the node in batches
   peer_inbox       does the same for a peer's messages
   fair_share       limits each user's requests in flight while users compete
   rate             a token bucket, for rate limits

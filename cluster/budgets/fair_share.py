@@ -41,7 +41,7 @@ MEMORY_US = 3_000_000
 """Users count as competing for this long after two of them have alternated, so that an infrequent user also
 finds a short queue."""
 UNBOUNDED = 1 << 30
-_NO_WORK = (DescribeCluster, Ping)
+NO_WORK = (DescribeCluster, Ping)
 
 
 class Waiter(Protocol):
@@ -107,7 +107,7 @@ class FairShares:
 
     def compete(self) -> bool:
         """Whether several users have sent requests in the last few seconds."""
-        return self._now_us() < self.compete_until_us
+        return self.compete_until_us > 0 and self._now_us() < self.compete_until_us
 
     def met(self, user: str, now_us: int) -> None:
         """Record a request from a different user than the last one."""
@@ -169,7 +169,7 @@ class UserWindow:
         """How many more requests may start, counting this one. If none, the waiter is notified later.
         Otherwise the caller must start one or call `pass_on`."""
         shares = self._shares
-        if shares.last != self.user and type(request) not in _NO_WORK:
+        if shares.last != self.user and type(request) not in NO_WORK:
             shares.met(self.user, now_us)
         room = self.limit - self.in_flight
         if now_us < shares.compete_until_us:

@@ -1,31 +1,45 @@
-"""Feeds one connection's requests to the node's service in small steps.
+"""One caller's requests: queued as they arrive, dispatched in batches, and counted until their responses.
 
 A frame may hold a thousand requests, and one loop iteration may receive frames from a thousand connections.
 Frames are therefore queued undecoded until they get a time slice (`time_slices`), decoded one at a time,
-and dispatched a few requests at a time.
+and dispatched in batches. The limits and accounts are consulted once per batch.
 
 This applies backpressure: a client's socket is not read while its frames are queued here, while it is at
 its limit of requests in flight, or while it does not read its responses. The queue thus holds at most one
 socket read and one decoded frame per client. A peer's socket also carries consensus messages, so it is
 still read and decoded (`peer_inbox`), and only its requests wait here.
+
+Each user whose requests a peer forwards has a separate inbox, as if the user had connected directly.
+Otherwise a user who floods that node would delay the others on the link, and this node would not see that
+they compete with its own users. Such an inbox has its own limits. The other node's limit on requests in
+flight is not enough, because that node abandons a request when it times out and sends the next.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
-from typing import Protocol
+from typing import Any, Protocol
 
-from allsource.cluster.budgets.fair_share import UserWindow
+from allsource.cluster.budgets.fair_share import NO_WORK, UserWindow
 from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.requests import AppendRequest, OnBehalf, Request, Result
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 
-HANDED_OVER_AT_ONCE = 16
-"""Requests per step. One request, such as describing a cluster with many partitions, may take
-milliseconds."""
+BATCH_MAX = 16
+"""Requests per step."""
+WAITING_MAX: int = 4_096
+WAITING_BYTES_MAX: int = 32 << 20
+"""The limits on the queued requests of one user from one peer, and on the bytes of their events."""
+
+_ALONE = frozenset((*NO_WORK, InvalidRequest))
+"""Each of these is a batch of its own. Describing a cluster may take milliseconds, and its large response
+needs its own backpressure check. (A read has its own when it is served.)"""
 
 Payload = bytes | memoryview
+Batch = list[tuple[int, int, Request]]
+"""Valid requests, each as `(request_id, timeout_ms, request)`."""
 
 
 class Connection(Protocol):
@@ -34,154 +48,234 @@ class Connection(Protocol):
     closing: bool
 
     def accepts_responses(self) -> bool:
-        """Whether the client is reading its responses. If not, the connection calls `RequestInbox.go_on`
-        when it resumes."""
-        ...
+        """Whether the other side is reading its responses. If not, the connection calls
+        `RequestInbox.go_on` when it resumes."""
 
     def requests_in(self, payload: Payload) -> list[RequestItem]:
         """Decode a frame; raises `ProtocolError`."""
-        ...
 
-    def hand_over(self, item: RequestItem, waited_ms: int) -> None:
-        """Dispatch one request. `RequestInbox.answered` is called for it exactly once, now or later."""
-        ...
+    def hand_over(self, caller: RequestInbox, batch: Batch, waited_ms: int) -> None:
+        """Dispatch requests. `caller.reply` is called exactly once for each, now or later."""
+
+    def answer(self, request_id: int, result: Result | AllsourceError) -> None:
+        """Queue a response. A client's connection calls `RequestInbox.settle` when it writes."""
 
     def fail(self, error: ProtocolError) -> None:
         """Close the connection with an error."""
-        ...
 
     def read(self, reads: bool) -> None:
         """Resume or pause reading the socket."""
-        ...
+
+
+class _Frame:
+    """Requests that arrived together. Their timeouts start at `arrived_us`."""
+
+    __slots__ = ("arrived_us", "items", "next", "payload", "size")
+
+    def __init__(self, arrived_us: int, size: int, payload: Payload | None, items: list[Any]) -> None:
+        self.arrived_us = arrived_us
+        self.size = size
+        self.payload = payload
+        """None once it is decoded into `items`."""
+        self.items = items
+        self.next = 0
 
 
 class RequestInbox:
-    """The queued requests of one connection. `in_flight_max` limits the requests in flight; it is None for
-    a peer, which limits its own."""
+    """The caller of requests: a client's connection, a peer's, or one user on a peer's.
 
-    __slots__ = (
-        "_backlog",
-        "_connection",
-        "_decoded_bytes",
-        "_frames",
-        "_turns",
-        "in_flight",
-        "in_flight_max",
-        "share",
-    )
+    `in_flight_max` limits the requests in flight; it is None for a peer, which limits its own. `share` is
+    the window of the caller's user.
+    """
 
-    def __init__(self, connection: Connection, turns: TimeSlices, in_flight_max: int | None) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        turns: TimeSlices,
+        in_flight_max: int | None,
+        share: UserWindow | None = None,
+    ) -> None:
         self._connection = connection
         self._turns = turns
-        self._frames: deque[tuple[int, Payload]] = deque()
-        self._backlog: deque[tuple[int, RequestItem]] = deque()
-        """Both queues record the arrival time, at which a request's timeout starts."""
-        self._decoded_bytes = 0
-        self.in_flight = 0
         self.in_flight_max = in_flight_max
-        self.share: UserWindow | None = None
-        """The window of the connection's user; None for a peer."""
+        self.share = share
+        self.user = ""
+        """The user to authorize the requests for; empty if they need no authorization here."""
+        self.origin = ""
+        """The address of a client."""
+        self._frames: deque[_Frame] = deque()
+        self._waiting = 0
+        """The decoded requests in `_frames`."""
+        self.held_bytes = 0
+        """The bytes of the frames that are queued or partly dispatched."""
+        self.in_flight = 0
+        self.long_polls = 0
+        self._unsettled = 0
+        """Responses whose slots `share` has not got back yet."""
 
     @property
-    def held_bytes(self) -> int:
-        """The bytes of the frames that are queued or partly dispatched."""
-        if not self._frames and not self._backlog:
-            return 0
-        return self._decoded_bytes + sum([len(payload) for _, payload in self._frames])
+    def closing(self) -> bool:
+        """Whether responses can no longer be delivered."""
+        return self._connection.closing
 
     @property
     def is_idle(self) -> bool:
         """Whether every request has been answered, except for long polls."""
-        return not (self.in_flight or self._backlog or self._frames)
+        return not (self.in_flight or self._frames)
 
-    def take_frames(self, payloads: Iterable[Payload]) -> None:
+    def accepts_responses(self) -> bool:
+        """Whether the caller is reading its responses. If not, `Handler.on_drain` is called when it
+        resumes."""
+        return self._connection.accepts_responses()
+
+    # -- arrivals
+
+    def take_frames(self, payloads: list[Payload]) -> None:
         """A client's frames have arrived."""
         now = self._turns.now_us()
-        self._frames.extend([(now, payload) for payload in payloads])
-        self._schedule()
-        if self._frames or self._backlog:
+        for payload in payloads:
+            self._frames.append(_Frame(now, len(payload), payload, []))
+            self.held_bytes += len(payload)
+        self.go_on()
+        if self._frames:
             self._connection.read(False)
 
-    def take_requests(self, items: Iterable[RequestItem]) -> None:
-        """A peer's requests have arrived."""
-        now = self._turns.now_us()
-        self._backlog.extend([(now, item) for item in items])
-        self._schedule()
+    def take_requests(self, items: list[RequestItem], size: int = 0) -> None:
+        """Decoded requests have arrived. They count as `size` bytes."""
+        self._frames.append(_Frame(self._turns.now_us(), size, None, items))
+        self._waiting += len(items)
+        self.held_bytes += size
+        self.go_on()
 
-    def answered(self) -> None:
-        """A dispatched request has been answered."""
+    def take_forwarded(self, items: list[RequestItem]) -> None:
+        """Queue the requests that a peer forwards for one user, and reject those that exceed the limits."""
+        taken = size = 0
+        for request_id, _, request in items:
+            if self._waiting + taken >= WAITING_MAX or self.held_bytes + size >= WAITING_BYTES_MAX:
+                why = "too many requests of this user are queued; nothing was done, try again shortly"
+                self._connection.answer(request_id, Overloaded(why))
+                continue
+            taken += 1
+            if isinstance(request, OnBehalf) and isinstance(request.request, AppendRequest):
+                size += request.request.data_bytes()
+        if taken:
+            self.take_requests(items[:taken], size)
+
+    # -- responses
+
+    def reply(self, request_id: int, result: Result | AllsourceError) -> None:
+        """Respond to a request. The connection discards the response if it has ended."""
         self.in_flight -= 1
-        if self.share is not None:
-            self.share.ended(1)
-        if self.in_flight + 1 == self.in_flight_max and (self._backlog or self._frames):
-            self._schedule()
+        self._unsettled += 1
+        most = self.in_flight_max
+        if most is None:
+            self.settle()
+        elif self.in_flight + 1 == most:
+            self.go_on()
+        self._connection.answer(request_id, result)
+
+    def settle(self) -> None:
+        """Return the slots of the answered requests to the user's window."""
+        count, self._unsettled = self._unsettled, 0
+        if count and self.share is not None:
+            self.share.ended(count)
 
     def release_slots(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
-        was_full = self.in_flight == self.in_flight_max
+        most = self.in_flight_max
+        was_full = most is not None and self.in_flight >= most
         self.in_flight -= more
+        self.long_polls += more
         if self.share is not None:
             self.share.ended(more)
-        if was_full and more > 0 and (self._backlog or self._frames):
-            self._schedule()
-
-    def go_on(self) -> None:
-        """The client reads its responses again, or its user's window has opened (`fair_share.Waiter`)."""
-        if self._frames or self._backlog:
-            self._schedule()
-
-    def _schedule(self) -> None:
-        self._turns.add(self, self.share.user if self.share is not None else "")
+        if was_full and more > 0:
+            self.go_on()
 
     def forget(self) -> None:
         """The connection has ended."""
         self._frames.clear()
-        self._backlog.clear()
+        self.held_bytes = 0
         if (share := self.share) is not None:
             self.share = None
             share.forget(self)
-            share.ended(self.in_flight)
+            share.ended(self.in_flight + self._unsettled)
+
+    # -- dispatch
+
+    def go_on(self) -> None:
+        """Dispatch what is queued, when there is a time slice (`fair_share.Waiter`)."""
+        if self._frames:
+            self._turns.add(self, self.share.user if self.share is not None else "")
 
     def step(self) -> bool:
-        """Dispatch a few requests, decoding a frame first if necessary (`time_slices.Worker`)."""
-        connection, backlog = self._connection, self._backlog
+        """Dispatch one batch, decoding its frame first if necessary (`time_slices.Worker`)."""
+        connection, frames = self._connection, self._frames
         if connection.closing:
             self.forget()
+        if not frames:
             return False
-        if not backlog and self._frames and not self._decode():
+        frame = frames[0]
+        if not self._decode(frame):
             return False
-        now, most, share = self._turns.now_us(), self.in_flight_max, self.share
-        room = HANDED_OVER_AT_ONCE
-        if share is not None and backlog and (room := share.room(self, now, backlog[0][1][2])) <= 0:
-            return False
-        for _ in range(min(room, HANDED_OVER_AT_ONCE)):
-            if not backlog:
-                break
-            if most is not None and (self.in_flight >= most or not connection.accepts_responses()):
-                if share is not None:
-                    share.pass_on()
+        items, first, now = frame.items, frame.next, self._turns.time_us
+        end = first
+        waited_ms = max(0, now - frame.arrived_us) // 1000
+        if first < len(items):
+            room = self._room(now, items[first][2])
+            if room <= 0:
                 return False
-            self.in_flight += 1
-            if share is not None:
-                share.in_flight += 1
-            arrived, item = backlog.popleft()
-            connection.hand_over(item, (now - arrived) // 1000)
-        if not backlog:
-            self._decoded_bytes = 0
-            if not self._frames:
-                if most is not None:  # `PeerInbox` controls a peer's socket
-                    connection.read(True)
-                return False
-        return True
+            last = min(first + room, len(items))
+            while end < last and type(items[end][2]) not in _ALONE and waited_ms <= items[end][1]:
+                end += 1
+            frame.next = max(end, first + 1)
+        count = frame.next - first
+        self._waiting -= count
+        self.in_flight += count
+        if self.share is not None:
+            self.share.in_flight += count
+        if frame.next == len(items):
+            frames.popleft()
+            self.held_bytes -= frame.size
+        if end > first:
+            connection.hand_over(self, items[first:end], waited_ms)
+        elif count:
+            self._dispatch_alone(items[first], waited_ms)
+        if len(frames) == 0 and self.in_flight_max is not None:  # `PeerInbox` controls a peer's socket
+            connection.read(True)
+        return len(frames) > 0
 
-    def _decode(self) -> bool:
-        arrived, payload = self._frames.popleft()
-        try:
-            self._backlog.extend([(arrived, item) for item in self._connection.requests_in(payload)])
-        except ProtocolError as error:
-            self.forget()
-            self._connection.fail(error)
-            return False
-        self._decoded_bytes = len(payload)
+    def _room(self, now_us: int, first: Request | InvalidRequest) -> int:
+        """How many requests may start now."""
+        room, most, share = BATCH_MAX, self.in_flight_max, self.share
+        if share is not None:
+            self.settle()
+            room = min(room, share.room(self, now_us, first))
+        if room > 0 and most is not None:
+            is_open = self.in_flight < most and self._connection.accepts_responses()
+            room = min(room, most - self.in_flight) if is_open else 0
+            if not room and share is not None:
+                share.pass_on()
+        return room
+
+    def _dispatch_alone(self, item: RequestItem, waited_ms: int) -> None:
+        request_id, timeout_ms, request = item
+        if isinstance(request, InvalidRequest):
+            self.reply(request_id, request)
+        elif waited_ms > timeout_ms:
+            why = "the request timed out while it was queued; nothing was done"
+            self.reply(request_id, Overloaded(why))
+        else:
+            self._connection.hand_over(self, [(request_id, timeout_ms, request)], waited_ms)
+
+    def _decode(self, frame: _Frame) -> bool:
+        if frame.payload is not None:
+            try:
+                frame.items = self._connection.requests_in(frame.payload)
+            except ProtocolError as error:
+                self.forget()
+                self._connection.fail(error)
+                return False
+            frame.payload = None
+            self._waiting += len(frame.items)
         return True

@@ -71,22 +71,33 @@ class TimeSlices(Scheduler):
         self.now_us = now_us
         self._budget_us = budget_us
         self._waiting: FairQueue[Worker] = FairQueue()
-        self._is_open = False
+        self.is_open = False
         """A time slice has started, and the next one is scheduled."""
         self._is_working = False
+        self.time_us = 0
+        """The latest reading of the clock. In a step, this is the time at which the step began."""
         self._end_us = 0
 
     def add(self, worker: Worker, user: str = "") -> None:
         """Run the worker now if this time slice allows it, and queue it otherwise."""
-        if not self._is_open:
-            self._open()
-        if self._is_working or self._has_to_wait(user) or self.now_us() >= self._end_us:
+        if not self.has_time(user):
             self._waiting.add(worker, user)
             return
         while self._step(worker):
-            if self.now_us() >= self._end_us:
+            if self._is_over():
                 self._waiting.add(worker, user)
                 return
+
+    def has_time(self, user: str = "") -> bool:
+        """Whether this user's work may run now. Starts this iteration's time slice if necessary."""
+        if not self.is_open:
+            self._open()
+            return self.time_us < self._end_us and not self._has_to_wait(user)
+        return not (self._is_working or self._has_to_wait(user) or self._is_over())
+
+    def _is_over(self) -> bool:
+        self.time_us = self.now_us()
+        return self.time_us >= self._end_us
 
     def charge(self, cost_us: int) -> None:
         """Charge this time slice for work that it caused but that will run later, outside the scheduler."""
@@ -96,9 +107,9 @@ class TimeSlices(Scheduler):
         return user in self._waiting if user and self.are_shared() else len(self._waiting) > 0
 
     def _open(self) -> None:
-        self._is_open = True
+        self.is_open = True
         budget_us = min(self._budget_us, SHARED_US) if self.are_shared() else self._budget_us
-        now = self.now_us()
+        now = self.time_us = self.now_us()
         if now - self._end_us > MEMORY_US and not self._waiting:
             self._waiting = FairQueue()
         self._end_us = now + budget_us
@@ -113,7 +124,7 @@ class TimeSlices(Scheduler):
             self._work()
 
     def _work(self) -> None:
-        self._is_open = False
+        self.is_open = False
         waiting = self._waiting
         if not waiting:
             return
@@ -122,7 +133,7 @@ class TimeSlices(Scheduler):
             worker, user = waiting.take()
             if self._step(worker):
                 waiting.add(worker, user)
-            if self.now_us() >= self._end_us:
+            if self._is_over():
                 return
 
     def _step(self, worker: Worker) -> bool:

@@ -3,7 +3,6 @@ peers.
 
   server             accepts and tracks the connections of peers and clients
   server_connection  the accepting side of one connection
-  principal          the queue of one user whose requests a peer forwards
   listener           a listening socket with a connection limit and optional TLS; the HTTP API uses it too
   accept_policy      the native port's policy for unauthenticated connections
   accept_budget      limits the work of a listener per loop iteration

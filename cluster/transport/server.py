@@ -4,7 +4,7 @@
 which may respond at any later time. A connection that violates the protocol or reads too slowly harms only
 itself:
 
-* Requests are decoded and dispatched in small steps, round-robin over the connections, within a budget per
+* Requests are decoded and dispatched in batches, round-robin over the connections, within a budget per
   loop iteration (`request_inbox`, `time_slices`).
 * A **client** has at most `inflight_requests_max` requests in flight. Further ones wait and its socket is
   not read, as also happens when it does not read its responses. Unread responses and incomplete frames are
@@ -26,6 +26,7 @@ from typing import NamedTuple
 
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.budgets.memory import MemoryAccount
+from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.budgets.unauthenticated import UNAUTHENTICATED_MAX
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
@@ -88,10 +89,6 @@ def worked_us() -> int:
     return time.thread_time_ns() // 1000
 
 
-def _unexpected(error: Exception) -> AllsourceError:
-    return AllsourceError(f"an unexpected {type(error).__name__}; the request may have taken effect")
-
-
 class Server:
     """Accepts peers and clients. After `start`, `port` is the bound port."""
 
@@ -109,21 +106,19 @@ class Server:
         held_bytes_max: int = HELD_BYTES_MAX,
         now_us: Callable[[], int] = _monotonic_us,
         on_peer: Callable[[Hello, bool], None] = lambda _hello, _again: None,
-        on_fault: Callable[[Exception], AllsourceError] = _unexpected,
         on_refusal: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
         on_violation: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
         on_error: Callable[[str, str], None] = lambda _why, _origin: None,
         certificates: NodeCertificates | None = None,
         on_wrong_secret: Callable[[str], None] = lambda _origin: None,
         shares: FairShares | None = None,
-        refusal_of: Callable[[ServerConnection], ProtocolError | None] = lambda _client: None,
+        refusal_of: Callable[[RequestInbox], ProtocolError | None] = lambda _client: None,
         on_plain: Callable[[Hello, str], Callable[[], None]] | None = None,
     ) -> None:
         """A `port` of 0 lets the system choose. Without `certificates`, TLS is off.
 
         * `on_peer`: a peer has authenticated; the flag says whether it already had a connection.
           `PeerLinks.peer_dialled_in` uses this to dial back immediately.
-        * `on_fault`: the handler raised an unexpected exception. Returns the error to respond with.
         * `on_refusal`: an authenticated peer closed its connection with this error.
         * `on_violation`: a peer's connection was closed for a protocol violation.
         * `on_error`: a new connection failed; the arguments are the reason and the source.
@@ -141,10 +136,9 @@ class Server:
         self.client_idle_s = client_idle_s
         self.memory = MemoryAccount(held_bytes_max)
         self.shares = shares or FairShares(now_us, worked_us)
-        self.turns = TimeSlices(self._call_soon, now_us, SLICE_US, self.shares.compete)
+        self._now_us = now_us
         self._stall_timer: asyncio.TimerHandle | None = None
         self._on_peer = on_peer
-        self.on_fault = on_fault
         self._on_refusal = on_refusal
         self._on_violation = on_violation
         self._on_wrong_secret = on_wrong_secret
@@ -163,6 +157,7 @@ class Server:
     async def start(self) -> None:
         """Start listening. Raises `CannotListen` with advice."""
         loop = asyncio.get_running_loop()
+        self.turns = TimeSlices(loop.call_soon, self._now_us, SLICE_US, self.shares.compete)
 
         def accept() -> ServerConnection:
             return ServerConnection(self, loop, ServerSession(self.acceptor, os.urandom(32)))
@@ -207,9 +202,6 @@ class Server:
 
     # -- called by connections
 
-    def _call_soon(self, callback: Callable[[], None]) -> None:
-        asyncio.get_running_loop().call_soon(callback)
-
     def note_held(self, connection: ServerConnection, size: int) -> None:
         """Record the bytes of a client's unread responses and incomplete frames."""
         self.memory.note(connection, size)
@@ -243,7 +235,7 @@ class Server:
             self._plain[connection] = self._on_plain(hello, connection.origin)
         if hello.role != PEER:
             full = len(self._clients) >= self._connections_max
-            refusal = self._too_many() if full else self._refusal_of(connection)
+            refusal = self._too_many() if full else self._refusal_of(connection.caller)
             if refusal is not None:
                 connection.fail(refusal)
             else:

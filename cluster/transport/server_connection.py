@@ -7,13 +7,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Protocol
 
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.budgets.memory import MemoryAccount
-from allsource.cluster.budgets.peer_inbox import PeerInbox
-from allsource.cluster.budgets.request_inbox import Payload, RequestInbox
+from allsource.cluster.budgets.peer_inbox import SLICE_US, PeerInbox
+from allsource.cluster.budgets.request_inbox import Batch, Payload, RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.consensus.messages import Beat, Message
@@ -30,18 +29,11 @@ from allsource.cluster.protocol.node_session import (
     ServerSession,
 )
 from allsource.cluster.protocol.payload import malformed
-from allsource.cluster.protocol.requests import (
-    OnBehalf,
-    PassOn,
-    Request,
-    Result,
-)
+from allsource.cluster.protocol.requests import OnBehalf, PartitionPage, PassOn, Result, StreamPage, TagPage
 from allsource.cluster.protocol.session import Established
-from allsource.cluster.protocol.subscriptions import Page
 from allsource.cluster.sockets.connection import WRITE_HIGH_WATER_BYTES, Connection, set_options
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.cluster.transport.principal import Caller, Principal
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
+from allsource.storage.model.errors import AllsourceError, Overloaded
 
 HELD_BYTES_COUNTED = 16 << 10
 """A smaller buffer is normal traffic, and is not accounted."""
@@ -50,20 +42,15 @@ STALLED_S = 30.0
 DRAIN_POLL_S = 0.1
 """Under memory pressure, the interval at which to check whether a client has read its responses."""
 
+_PAGES = frozenset((StreamPage, PartitionPage, TagPage))
+
 
 class Handler(Protocol):
     """The node's handler of requests and consensus messages."""
 
-    def request(
-        self,
-        connection: Caller,
-        request_id: int,
-        timeout_ms: int,
-        request: Request,
-        forwarded: bool,
-    ) -> None:
-        """Respond with `connection.reply(request_id, ...)` exactly once, now or later. `forwarded`: the
-        request is from a peer."""
+    def requests(self, caller: RequestInbox, batch: Batch, waited_ms: int, forwarded: bool) -> None:
+        """Respond to each with `caller.reply` exactly once, now or later, and raise nothing. They have
+        spent `waited_ms` of their timeouts in the queue. `forwarded`: they are from a peer."""
         ...
 
     def messages(self, peer: str, messages: list[Message]) -> None:
@@ -74,7 +61,7 @@ class Handler(Protocol):
         """A heartbeat. Raises `ProtocolViolation`."""
         ...
 
-    def on_drain(self, connection: Caller) -> None:
+    def on_drain(self, caller: RequestInbox) -> None:
         """A caller whose `accepts_responses` was false is reading again, or has disconnected."""
         ...
 
@@ -95,8 +82,6 @@ class Host(Protocol):
     client_idle_s: float
     certificates: NodeCertificates | None
     """None disables TLS."""
-    on_fault: Callable[[Exception], AllsourceError]
-    """Takes an unexpected exception from the handler, and returns the error to respond with."""
 
     def opened(self, connection: ServerConnection) -> None:
         """A socket was accepted, and has not authenticated yet."""
@@ -123,26 +108,23 @@ class ServerConnection(Connection[ServerEvent]):
         self._session = session
         self._server = server
         self._handler = server.handler
-        self._peer_inbox = PeerInbox(self, loop)
+        self._peer_inbox: PeerInbox | None = None
         self.decode = session.receive
-        self._request_inbox = RequestInbox(self, server.turns, server.acceptor.limits.inflight_requests_max)
+        self.caller = RequestInbox(self, server.turns, server.acceptor.limits.inflight_requests_max)
         self._reading = True
         self._waits_for_drain = False
         self._drain_timer: asyncio.TimerHandle | None = None
         self._held = 0
         self._held_since = 0.0
         self._is_peer = False
-        self._principals: dict[str, Principal] = {}
-        """The users whose requests this peer has forwarded."""
-        self._long_polls = 0
+        self._principals: dict[str, RequestInbox] = {}
+        """By user: the requests that this peer has forwarded."""
         self._peer = ""
         self._heard = 0.0
         self._idle_timer: asyncio.TimerHandle | None = None
 
     origin = ""
     """The source of the connection (`origin_of`), once it is connected."""
-    user = ""
-    """The user that a client authenticated as; empty if it used the client secret."""
     is_encrypted = False
     """Whether the connection uses TLS."""
 
@@ -156,25 +138,16 @@ class ServerConnection(Connection[ServerEvent]):
         """Bytes received of an incomplete frame."""
         return self._session.partial_bytes
 
-    def reply(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Respond to a request. This does nothing if the connection has ended."""
-        if not self.closing:
-            self._request_inbox.answered()
-            self.answer(request_id, result)
-
     def answer(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Send a response (`principal.Link`)."""
+        """Send a response. This does nothing if the connection has ended."""
         if self.closing:
             return
-        if isinstance(result, Page) and self._is_behind(2):
+        if type(result) in _PAGES and self._is_behind(2):
             result = Overloaded("this connection has too many unread responses; read them, then retry")
         self._session.reply(request_id, result)
-        if (
-            self._is_peer
-            or not self._request_inbox.is_idle
-            or self._flush_scheduled
-            or self._waits_for_drain
-        ):
+        if self._flush_scheduled:
+            return
+        if self._is_peer or not self.caller.is_idle or self._waits_for_drain:
             self.schedule_flush()
         else:  # no other response can share the frame, so do not wait for other callers' work
             self.flush()
@@ -201,12 +174,6 @@ class ServerConnection(Connection[ServerEvent]):
         if self._waits_for_drain and not self.closing:
             self._on_drained()
 
-    def release_slots(self, more: int) -> None:
-        """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
-        slots again."""
-        self._long_polls += more
-        self._request_inbox.release_slots(more)
-
     # -- from Connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -222,7 +189,7 @@ class ServerConnection(Connection[ServerEvent]):
             if self._is_peer:
                 self._take_forwarded(event.items)
             else:  # they arrived with the end of the handshake
-                self._request_inbox.take_requests(event.items)
+                self.caller.take_requests(event.items)
             return
         try:
             if isinstance(event, Messages):
@@ -238,7 +205,7 @@ class ServerConnection(Connection[ServerEvent]):
     def data_received(self, data: bytes) -> None:
         if self.closing or not self.established:
             super().data_received(data)
-        elif not self._is_peer:
+        elif self._peer_inbox is None:
             self._take_from_client(data)
         elif self._peer_inbox.is_needed_for(data):
             self._peer_inbox.take(data)
@@ -253,10 +220,11 @@ class ServerConnection(Connection[ServerEvent]):
             self.fail(error)
             return
         if frames:
-            self._request_inbox.take_frames(frames)
+            self.caller.take_frames(frames)
         self._note_held()
 
     def on_flushed(self) -> None:
+        self.caller.settle()
         if self.write_paused:
             if self._is_behind(1):
                 unread = f"{self.outgoing_bytes()} bytes of responses were not read"
@@ -271,10 +239,9 @@ class ServerConnection(Connection[ServerEvent]):
         self._note_held()
 
     def on_lost(self, error: Exception | None) -> None:
-        self._request_inbox.forget()
-        self._peer_inbox.forget()
+        self.caller.forget()
         for principal in self._principals.values():
-            principal.end()
+            principal.forget()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._server.ended(self)
@@ -301,36 +268,19 @@ class ServerConnection(Connection[ServerEvent]):
             by_user.setdefault(user, []).append(item)
         for user, its_items in by_user.items():
             if user:
-                self._principal(user).take(its_items)
+                self._principal(user).take_forwarded(its_items)
             else:
-                self._request_inbox.take_requests(its_items)
+                self.caller.take_requests(its_items)
 
-    def _principal(self, user: str) -> Principal:
+    def _principal(self, user: str) -> RequestInbox:
         if (principal := self._principals.get(user)) is None:
             share = self._server.shares.of_forwarded(user)
-            principal = self._principals[user] = Principal(self, self._server.turns, share)
+            principal = self._principals[user] = RequestInbox(self, self._server.turns, None, share)
         return principal
 
-    def hand_over(self, item: RequestItem, waited_ms: int) -> None:
-        """Dispatch one request."""
-        self.have_served(self, item, waited_ms)
-
-    def have_served(self, caller: Caller, item: RequestItem, waited_ms: int) -> None:
-        """Dispatch a caller's request. An error fails only the request, not the connection, because a
-        peer's link carries the requests of many callers."""
-        request_id, timeout_ms, request = item
-        if isinstance(request, InvalidRequest):
-            caller.reply(request_id, request)
-            return
-        if waited_ms > timeout_ms:
-            caller.reply(
-                request_id, Overloaded("the request timed out while it was queued; nothing was done")
-            )
-            return
-        try:
-            self._handler.request(caller, request_id, timeout_ms - waited_ms, request, self._is_peer)
-        except Exception as error:
-            caller.reply(request_id, self._server.on_fault(error))
+    def hand_over(self, caller: RequestInbox, batch: Batch, waited_ms: int) -> None:
+        """Dispatch a caller's requests."""
+        self._handler.requests(caller, batch, waited_ms, self._is_peer)
 
     def read(self, reads: bool) -> None:
         """Resume or pause reading the socket."""
@@ -343,11 +293,11 @@ class ServerConnection(Connection[ServerEvent]):
 
     def _on_drained(self) -> None:
         self._waits_for_drain = False
-        self._request_inbox.go_on()
+        self.caller.go_on()
         self._notify_drained()
 
     def _notify_drained(self) -> None:
-        self._handler.on_drain(self)
+        self._handler.on_drain(self.caller)
         for principal in self._principals.values():
             self._handler.on_drain(principal)
 
@@ -355,7 +305,7 @@ class ServerConnection(Connection[ServerEvent]):
 
     def held_bytes(self) -> int:
         """The exact bytes of unread responses, and of incomplete and queued frames."""
-        return self.outgoing_bytes() + self.arriving_bytes + self._request_inbox.held_bytes
+        return self.outgoing_bytes() + self.arriving_bytes + self.caller.held_bytes
 
     def drop_as_worst(self, total: int) -> None:
         """Abort the connection: clients buffer too much in total, and this one buffers the most."""
@@ -369,7 +319,7 @@ class ServerConnection(Connection[ServerEvent]):
         """Abort the connection if its buffers have not changed for `STALLED_S`. Called periodically while
         bytes are buffered."""
         held = self.held_bytes()
-        waits_for_us = self._request_inbox.held_bytes > 0 and not self.outgoing_bytes()
+        waits_for_us = self.caller.held_bytes > 0 and not self.outgoing_bytes()
         if held != self._held or waits_for_us:
             self._held, self._held_since = held, now
         elif held and now - self._held_since >= STALLED_S:
@@ -398,19 +348,21 @@ class ServerConnection(Connection[ServerEvent]):
         self._is_peer = hello.role == PEER
         if self._is_peer:
             self._peer = hello.node_id
-            self._request_inbox.in_flight_max = None
+            self.caller.in_flight_max = None
+            turns = TimeSlices(self._loop.call_soon, self._server.turns.now_us, SLICE_US)
+            self._peer_inbox = PeerInbox(self, turns)
         else:
             assert self._transport is not None
             set_options(self._transport.get_extra_info("socket"), int(STALLED_S * 1000))
-            self.user = hello.user
-            self._request_inbox.share = self._server.shares.of(hello.user)
+            self.caller.user, self.caller.origin = hello.user, self.origin
+            self.caller.share = self._server.shares.of(hello.user)
             self._heard = self._loop.time()
             self._idle_timer = self._loop.call_later(self._server.client_idle_s, self._look_idle)
         self._server.admitted(self, hello)
 
     def _look_idle(self) -> None:
         quiet = self._loop.time() - self._heard
-        if self._request_inbox.in_flight == self._long_polls == 0 and quiet >= self._server.client_idle_s:
+        if self.caller.in_flight == self.caller.long_polls == 0 and quiet >= self._server.client_idle_s:
             self.fail(
                 ProtocolError("idle", f"no request for {quiet:.0f} s; reconnect for the next request")
             )

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Protocol
 
+from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Hello
-from allsource.cluster.protocol.requests import AppendRequest, Request, Result
+from allsource.cluster.protocol.requests import AppendRequest, Request
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.redaction import Reply, redacting
@@ -16,37 +18,12 @@ from allsource.node.admission.users import WITH_CLIENT_SECRET, User, Users
 from allsource.node.audit.deletions import auditing
 from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
+from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.internal import within
+from allsource.node.requests.service import Service, system_stream_of
 from allsource.node.retention.policies import NativeChanges
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
-
-
-class Connection(Hashable, Protocol):
-    """The part of a server connection that takes responses."""
-
-    closing: bool
-    user: str
-    origin: str
-
-    def accepts_responses(self) -> bool: ...
-
-    def reply(self, request_id: int, result: Result | AllsourceError) -> None: ...
-
-    def release_slots(self, more: int) -> None: ...
-
-
-class _Answer:
-    """The `Reply` to one request. A `partial` would allocate four objects per request."""
-
-    __slots__ = ("_connection", "_request_id")
-
-    def __init__(self, connection: Connection, request_id: int) -> None:
-        self._connection = connection
-        self._request_id = request_id
-
-    def __call__(self, result: Result | AllsourceError) -> None:
-        self._connection.reply(self._request_id, result)
 
 
 class NativeHandler:
@@ -54,7 +31,8 @@ class NativeHandler:
 
     `participation` drops consensus messages until this node has joined. `user_of` looks up a user's current
     entry. `accounts` tracks per-user limits. `refused` is called for each request rejected here.
-    `audit` records clients' deletions and changes of retention policies.
+    `audit` records clients' deletions and changes of retention policies. `on_fault` turns an unexpected
+    exception into the response.
     """
 
     def __init__(
@@ -64,7 +42,9 @@ class NativeHandler:
         accounts: Accounts | None = None,
         refused: Callable[[AllsourceError], None] = lambda error: None,
         audit: Audit | None = None,
+        on_fault: OnFault = not_expected,
     ) -> None:
+        self._on_fault = on_fault
         self._audit = audit
         self._policy_changes = None if audit is None else NativeChanges(audit)
         self._participation = participation
@@ -72,11 +52,26 @@ class NativeHandler:
         self._accounts = accounts
         self._refused = refused
 
-    def request(
-        self, connection: Connection, request_id: int, timeout_ms: int, request: Request, forwarded: bool
+    def requests(self, caller: RequestInbox, batch: Batch, waited_ms: int, forwarded: bool) -> None:
+        """Requests of a client, or (`forwarded`) of a peer. An exception fails only its request, because a
+        peer's link carries the requests of many callers."""
+        # Requests that need no admission go straight to the service, unless something wraps its `submit`.
+        owner: object = None if caller.user else getattr(self._participation.now.submit, "__self__", None)
+        service = owner if isinstance(owner, Service) else None
+        now = 0 if service is None else service.now_us()
+        for request_id, timeout_ms, request in batch:
+            left_ms = timeout_ms - waited_ms
+            try:
+                if service is None or (type(request) is AppendRequest and system_stream_of(request)):
+                    self._admit(caller, partial(caller.reply, request_id), left_ms, request, forwarded)
+                else:
+                    service.accept(request, now, left_ms, forwarded, caller, request_id, caller, False, "")
+            except Exception as error:
+                caller.reply(request_id, self._on_fault(error))
+
+    def _admit(
+        self, connection: RequestInbox, reply: Reply, timeout_ms: int, request: Request, forwarded: bool
     ) -> None:
-        """A request of a client, or (`forwarded`) of a peer."""
-        reply: Reply = _Answer(connection, request_id)
         if isinstance(request, AppendRequest) and not forwarded and self._audit is not None:
             parts = request.parts
             if parts and parts[0].stream.startswith(DELETIONS):
@@ -111,7 +106,7 @@ class NativeHandler:
     def _change_policies(
         self,
         changes: NativeChanges,
-        connection: Connection,
+        connection: RequestInbox,
         request: AppendRequest,
         timeout_ms: int,
         reply: Reply,
@@ -122,7 +117,7 @@ class NativeHandler:
             within(self._participation.now.submit, timeout_ms), user, connection.origin, request, reply
         )
 
-    def on_drain(self, connection: Connection) -> None:
+    def on_drain(self, connection: RequestInbox) -> None:
         """A connection is writable again, or has closed."""
         if connection.closing and self._accounts is not None:
             self._accounts.disconnected(connection)
@@ -141,7 +136,7 @@ class NativeHandler:
         self._participation.now.lost(peer)
 
 
-def refusal_of(accounts: Accounts, connection: Connection) -> ProtocolError | None:
+def refusal_of(accounts: Accounts, connection: RequestInbox) -> ProtocolError | None:
     """Count a user's new connection. Returns an error if the user is at the connection limit."""
     refused = accounts.connected(connection, connection.user) if connection.user else None
     return None if refused is None else ProtocolError("too_many_connections", refused.message)

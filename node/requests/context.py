@@ -18,6 +18,7 @@ from typing import Protocol
 
 import structlog
 
+from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
@@ -50,7 +51,10 @@ _BUCKET_SHIFT = 14
 class Source(Protocol):
     """The connection that a request arrived on, as backpressure sees it."""
 
-    closing: bool
+    @property
+    def closing(self) -> bool:
+        """Whether responses can no longer be delivered."""
+        ...
 
     def accepts_responses(self) -> bool:
         """Whether the connection can accept more responses. If not, `Reads.on_drain` is called once it
@@ -60,6 +64,14 @@ class Source(Protocol):
     def release_slots(self, more: int) -> None:
         """Change the number of its requests that wait as long polls, and so cause no work, by `more`."""
         ...
+
+
+def respond(reply: Reply | RequestInbox, request_id: int, result: Result | AllsourceError) -> None:
+    """Send a response to a callback, or to a native caller, which needs no callback per request."""
+    if isinstance(reply, RequestInbox):
+        reply.reply(request_id, result)
+    else:
+        reply(result)
 
 
 REQUEST_OVERHEAD_BYTES = 512
@@ -82,7 +94,7 @@ class Stage(Enum):
 
 
 class RequestContext:
-    """One request for one partition. `finish` calls `reply` exactly once.
+    """One request for one partition. `finish` responds to `reply` exactly once (`respond`).
 
     - `passes_on`: a peer asked this node to relay the request to the leader.
     - `waits`: the request is a long poll (`long_polls`). `has_waited`: it has blocked at least once.
@@ -114,6 +126,7 @@ class RequestContext:
         "passes_on",
         "reply",
         "request",
+        "request_id",
         "size",
         "source",
         "stage",
@@ -129,21 +142,23 @@ class RequestContext:
         started_us: int,
         deadline_us: int,
         forwarded: bool,
-        reply: Reply,
+        reply: Reply | RequestInbox,
         min_index: int = 0,
         source: Source | None = None,
         passes_on: bool = False,
         user: str = "",
+        request_id: int = 0,
     ) -> None:
         self.request = request
         self.partition = partition
         self.started_us = started_us
         self.deadline_us = deadline_us
         self.forwarded = forwarded
-        self.reply: Reply | None = reply
+        self.reply: Reply | RequestInbox | None = reply
+        self.request_id = request_id
         self.in_doubt = False
         self.out = False
-        self.min_index, self.history = unstamped(min_index)
+        self.min_index, self.history = unstamped(min_index) if min_index else (0, 0)
         self.source = source
         self.passes_on = passes_on
         self.user = user
@@ -188,7 +203,7 @@ class RequestContext:
         if self.in_doubt and isinstance(result, AppendResult) and result.duplicate:
             result = result._replace(duplicate=False)
         try:
-            reply(result)
+            respond(reply, self.request_id, result)
         except Exception:  # a failed reply must not affect the callers after it
             structlog.get_logger("allsource").error("failed to send a response", exc_info=True)
 

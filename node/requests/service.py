@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.membership.router import HERE, SEND_BACK, Forward, RequestRouter, Unroutable
@@ -45,7 +46,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Deadlines, Reply, RequestContext, Source
+from allsource.node.requests.context import Deadlines, Reply, RequestContext, Source, respond
 from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.routing.forwarding import Forwarding
@@ -58,6 +59,7 @@ from allsource.storage.model.events import check_event_type
 from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.partition import (
     DELETIONS,
+    OWN,
     POLICY_STREAM,
     check_beginning,
     check_name,
@@ -75,7 +77,7 @@ SWEEP_S = 0.010
 TIMEOUT_MS_MAX = 600_000
 """Longer timeouts are reduced to this one."""
 
-_WRAPPED = (OnBehalf, PassOn)
+_WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn))
 
 
 class Service:
@@ -104,7 +106,6 @@ class Service:
         flight. `deletion_refusal` returns why deletions are not allowed now."""
         self.deletion_refusal = deletion_refusal
         self._router = router
-        self._decide = router.decide
         self._batcher = batcher
         self._reads = reads
         self._forwarding = forwarding
@@ -114,7 +115,7 @@ class Service:
         self._in_flight_max = in_flight_max
         self._held_bytes_max = held_bytes_max
         self._loop = loop
-        self._now_us = now_us
+        self.now_us = now_us
         self._partition_count = partition_count
         self._describe = describe
         self._deadlines = Deadlines()
@@ -140,77 +141,99 @@ class Service:
         - `own`: the node itself is the caller, and may append to system streams.
         - `user`: the caller's name, passed along if the request is forwarded.
         """
-        if isinstance(request, Ping):
-            reply(Pong())
-            return
-        if isinstance(request, DescribeCluster):
-            reply(ClusterView(self._describe()))
-            return
-        if self._parking.is_closed:
-            self._refuse_at_once(leaving(), reply)
-            return
+        self.accept(request, self.now_us(), timeout_ms, forwarded, reply, 0, source, own, user)
+
+    def accept(
+        self,
+        request: Any,
+        now_us: int,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Reply | RequestInbox,
+        request_id: int,
+        source: Source | None,
+        own: bool,
+        user: str,
+    ) -> None:
+        """`submit` for a `Request` of a batch, all of which share one reading of the clock."""
         passes_on = False
-        if isinstance(request, _WRAPPED):
-            if not forwarded:
-                self._refuse_at_once(
-                    InvalidRequest("only a node can ask another node to forward a request"), reply
-                )
-                return
-            if isinstance(request, OnBehalf):
-                user, request = request.user, request.request
-            if isinstance(request, PassOn):
-                passes_on, request = True, request.request
         try:
-            min_index = 0
-            if isinstance(request, AppendRequest):
-                partition = partition_of_append(request, self._partition_count)
-                if partition == self._partition_count and not (own or forwarded):
-                    check_own_stream(request.parts[0].stream)
-                if request.parts and _is_deletion(request.parts[0].stream):
-                    refusal = self.deletion_refusal()
-                    if refusal is not None:
-                        self._refuse_at_once(refusal, reply)
-                        return
+            if type(request) in _WITHOUT_PARTITION:
+                if isinstance(request, Ping | DescribeCluster):
+                    found = Pong() if isinstance(request, Ping) else ClusterView(self._describe())
+                    respond(reply, request_id, found)
+                    return
+                if not forwarded:
+                    raise InvalidRequest("only a node can ask another node to forward a request")
+                if isinstance(request, OnBehalf):
+                    user, request = request.user, request.request
+                if isinstance(request, PassOn):
+                    passes_on, request = True, request.request
+            if self._parking.is_closed:
+                raise leaving()
+            is_append, min_index = type(request) is AppendRequest, 0
+            if is_append:
+                partition = self._partition_of_append(request, own or forwarded)
             else:
                 partition = partition_of_read(request, self._partition_count)
-                min_index = parse_token(request.token, partition)
-        except InvalidRequest as error:
-            self._refuse_at_once(error, reply)
+                if token := request.token:
+                    min_index = parse_token(token, partition)
+            self._check_capacity(is_append)
+        except AllsourceError as error:
+            self._instruments.refused(error)
+            respond(reply, request_id, error)
             return
-        if self._is_full(request, reply):
-            return
-        now = self._now_us()
-        deadline = now + min(timeout_ms, TIMEOUT_MS_MAX) * 1000
+        deadline = now_us + min(timeout_ms, TIMEOUT_MS_MAX) * 1000
         context = RequestContext(
-            request, partition, now, deadline, forwarded, reply, min_index, source, passes_on, user
+            request,
+            partition,
+            now_us,
+            deadline,
+            forwarded,
+            reply,
+            min_index,
+            source,
+            passes_on,
+            user,
+            request_id,
         )
         self._deadlines.add(context)
         if self._timer is None:
             self._timer = self._loop.call_later(SWEEP_S, self._sweep)
         self._start(context)
 
-    def _is_full(self, request: AppendRequest | ReadRequest, reply: Reply) -> bool:
-        """Reject the request and return True if the node is at capacity."""
+    def _partition_of_append(self, request: AppendRequest, is_trusted: bool) -> int:
+        """The append's partition. Raises the reason if it may not write to its system stream now."""
+        partition = partition_of_append(request, self._partition_count)
+        if stream := system_stream_of(request):
+            if partition == self._partition_count and not is_trusted:
+                check_own_stream(stream)
+            deletes = stream.startswith(DELETIONS) or stream == POLICY_STREAM
+            if deletes and (refusal := self.deletion_refusal()) is not None:
+                raise refusal
+        return partition
+
+    def _check_capacity(self, is_append: bool) -> None:
+        """Raise `Overloaded` or `QueueFull` if the node is at capacity."""
         deadlines = self._deadlines
         if deadlines.count >= self._in_flight_max:
-            kind = QueueFull if isinstance(request, AppendRequest) else Overloaded
+            kind = QueueFull if is_append else Overloaded
             reason = f"this node has {deadlines.count} requests in flight"
         elif deadlines.size >= self._held_bytes_max:
             kind = Overloaded
             reason = f"this node holds {deadlines.size} bytes of requests"
-        elif not isinstance(request, AppendRequest) and self._reads.is_full:
+        elif not is_append and self._reads.is_full:
             kind = Overloaded
             reason = "too many reads are queued on this node"
         else:
-            return False
-        self._refuse_at_once(kind(f"{reason}; nothing was done, try again shortly"), reply)
-        return True
+            return
+        raise kind(f"{reason}; nothing was done, try again shortly")
 
     # -- attempts
 
     def _start(self, context: RequestContext) -> None:
         """Start an attempt, as the router decides."""
-        decision = self._decide(context)
+        decision = self._router.decide(context)
         if decision is HERE:
             if context.local:
                 self._reads.local(context)
@@ -248,10 +271,6 @@ class Service:
             elif not decision.is_worth_a_wait:
                 parking.refuse(partition, decision.error)
 
-    def _refuse_at_once(self, error: AllsourceError, reply: Reply) -> None:
-        self._instruments.refused(error)
-        reply(error)
-
     def _sweep(self) -> None:
         """Expire and retry requests. Runs every `SWEEP_S` while any request is in flight."""
         self._timer = None
@@ -265,7 +284,7 @@ class Service:
 
     def _expire(self) -> None:
         self._reads.long_polls.look()
-        late = self._deadlines.expire(self._now_us())
+        late = self._deadlines.expire(self.now_us())
         if late:
             self._reads.forget_finished()
             for error in late:
@@ -333,26 +352,28 @@ class Service:
             context.refuse(leaving())
 
 
-def _is_deletion(stream: str) -> bool:
-    """Whether an append to this stream deletes events, now or by a policy."""
-    return stream.startswith("$") and (stream.startswith(DELETIONS) or stream == POLICY_STREAM)
+def system_stream_of(request: AppendRequest) -> str:
+    """The append's first stream if that is a system stream, and otherwise the empty string."""
+    parts = request.parts
+    return parts[0].stream if parts and parts[0].stream.startswith(OWN) else ""
 
 
 def partition_of_read(request: ReadRequest, partition_count: int) -> int:
     """The partition that a read addresses. Raises `InvalidRequest`."""
-    if isinstance(request, MemberBeat):
-        return _partition_of_beat(request, partition_count)
     if isinstance(request, PageRead):
         if request.waits and not request.local:
             raise InvalidRequest("only a local read can wait for new events; a linearizable read cannot")
-        _check_types(request.types)
-        _check_types(request.not_types)
+        if request.types or request.not_types:
+            _check_types(request.types)
+            _check_types(request.not_types)
     if isinstance(request, ReadStream):
         check_stream_id(request.stream)
         return partition_of(request.stream, partition_count)
     if isinstance(request, ReadTag):
         check_tag(request.tag)
         return partition_of_tag(request.tag, partition_count)
+    if isinstance(request, MemberBeat):
+        return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
         check_name(request.name, "a mark")
     if isinstance(request, ReadPartition | ListStreams):

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest_asyncio
 
+from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.codec import pack
 from allsource.cluster.protocol.frames import ProtocolError
@@ -26,7 +27,6 @@ from allsource.cluster.protocol.requests import (
     Result,
 )
 from allsource.cluster.protocol.session import Results
-from allsource.cluster.transport import principal
 from allsource.cluster.transport.server import Server
 from allsource.storage.model.errors import AllsourceError
 from tests.cluster.protocol.wire_samples import acceptor
@@ -46,7 +46,7 @@ class Recorder:
     """A handler (and listener) that answers describe requests at once and keeps the others."""
 
     def __init__(self) -> None:
-        self.waiting: list[tuple[principal.Caller, int, Request]] = []
+        self.waiting: list[tuple[RequestInbox, int, Request]] = []
         self.asked: list[tuple[int, int, Request, bool]] = []
         self.messages_of: dict[str, list[Message]] = {}
         self.beats_of: dict[str, list[Beat]] = {}
@@ -54,20 +54,14 @@ class Recorder:
         self.eased_count = 0
         self.answer: Callable[[Request], Result | AllsourceError | None] = default_answer
 
-    def request(
-        self,
-        connection: principal.Caller,
-        request_id: int,
-        timeout_ms: int,
-        request: Request,
-        forwarded: bool,
-    ) -> None:
-        self.asked.append((request_id, timeout_ms, request, forwarded))
-        result = self.answer(request)
-        if result is None:
-            self.waiting.append((connection, request_id, request))
-        else:
-            connection.reply(request_id, result)
+    def requests(self, caller: RequestInbox, batch: Batch, waited_ms: int, forwarded: bool) -> None:
+        for request_id, timeout_ms, request in batch:
+            self.asked.append((request_id, timeout_ms - waited_ms, request, forwarded))
+            result = self.answer(request)
+            if result is None:
+                self.waiting.append((caller, request_id, request))
+            else:
+                caller.reply(request_id, result)
 
     @property
     def questions(self) -> list[tuple[int, Request, bool]]:
@@ -80,7 +74,7 @@ class Recorder:
     def beat(self, peer: str, beat: Beat) -> None:
         self.beats_of.setdefault(peer, []).append(beat)
 
-    def on_drain(self, connection: principal.Caller) -> None:
+    def on_drain(self, connection: RequestInbox) -> None:
         self.eased_count += 1
 
     def connected(self, peer: str, welcome: Welcome) -> None:

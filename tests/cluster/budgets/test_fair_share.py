@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.cluster.budgets.fair_share import FIRST, LEAST, MEMORY_US, WORK_US, FairShares, UserWindow
-from allsource.cluster.budgets.request_inbox import Payload, RequestInbox
+from allsource.cluster.budgets.request_inbox import Batch, Payload, RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
-from allsource.cluster.protocol.requests import DescribeCluster, ReadStream, Request
+from allsource.cluster.protocol.requests import DescribeCluster, Pong, ReadStream, Request
 from tests.cluster.budgets.test_request_inbox import Connection, frame
 
 
@@ -40,7 +40,8 @@ class Node:
         for callback in callbacks:
             callback()
         for asker in answered:
-            asker.intake.answered()
+            asker.intake.reply(0, Pong())
+            asker.intake.settle()
         return len(answered)
 
 
@@ -71,9 +72,9 @@ class UserConnection(Connection):
     def requests_in(self, payload: Payload) -> list[RequestItem]:
         return [(id_, timeout_ms, self.asks) for id_, timeout_ms, _ in super().requests_in(payload)]
 
-    def hand_over(self, item: object, waited_ms: int) -> None:
-        super().hand_over(item, waited_ms)  # type: ignore[arg-type]
-        self.node.begun.append(self)
+    def hand_over(self, caller: RequestInbox, batch: Batch, waited_ms: int) -> None:
+        super().hand_over(caller, batch, waited_ms)
+        self.node.begun += [self] * len(batch)
 
 
 def test_a_single_user_is_not_throttled() -> None:

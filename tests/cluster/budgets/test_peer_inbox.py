@@ -7,22 +7,23 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.peer_inbox import SHORT_BYTES, SLICE_S, PeerInbox
+from allsource.cluster.budgets.peer_inbox import SHORT_BYTES, SLICE_US, PeerInbox
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.frames import ProtocolError
 
 pytestmark = pytest.mark.pure
 
-COST_S = SLICE_S / 4
+COST_US = SLICE_US // 4
 
 
 class Loop:
     """A clock that advances only with work."""
 
     def __init__(self) -> None:
-        self.now = 0.0
+        self.now = 0
         self.soon: list[Callable[[], None]] = []
 
-    def time(self) -> float:
+    def time(self) -> int:
         return self.now
 
     def call_soon(self, callback: Callable[[], None], /) -> object:
@@ -51,7 +52,7 @@ class Connection:
     def on_event(self, event: Any) -> None:
         if event == 0:
             raise ProtocolError("nonsense", "a zero")
-        self.loop.now += COST_S
+        self.loop.now += COST_US
         self.heard.append(event)
 
     def fail(self, error: ProtocolError) -> None:
@@ -64,7 +65,7 @@ class Connection:
 def begin() -> tuple[Loop, Connection, PeerInbox]:
     loop = Loop()
     connection = Connection(loop)
-    return loop, connection, PeerInbox(connection, loop)
+    return loop, connection, PeerInbox(connection, TimeSlices(loop.call_soon, loop.time, SLICE_US))
 
 
 def test_input_that_fits_a_time_slice_is_processed_immediately() -> None:
@@ -75,10 +76,10 @@ def test_input_that_fits_a_time_slice_is_processed_immediately() -> None:
 
 def test_a_burst_is_processed_in_order_over_several_iterations() -> None:
     loop, connection, deliveries = begin()
-    burst = bytes(range(1, 41))
+    burst = bytes(range(1, 40))
     for start in range(0, 40, 8):  # one loop iteration may read a socket many times
         deliveries.take(burst[start : start + 8])
-    turns, took = 0, 0.0
+    turns, took = 0, 0
     while connection.heard != burst:
         assert not connection.reads
         before = loop.now
@@ -87,7 +88,7 @@ def test_a_burst_is_processed_in_order_over_several_iterations() -> None:
         turns += 1
     assert connection.reads
     assert turns == 9
-    assert took <= SLICE_S + COST_S
+    assert took <= SLICE_US + COST_US
     loop.turn()
     assert not loop.soon, "nothing is left to do"
     deliveries.take(b"\7")
@@ -116,15 +117,7 @@ def test_a_protocol_violation_closes_the_connection_and_discards_later_input() -
     assert not loop.soon
 
 
-def test_a_closed_connection_is_not_processed_further() -> None:
-    loop, connection, deliveries = begin()
-    deliveries.take(bytes(range(1, 20)))
-    deliveries.forget()
-    loop.turn()
-    assert bytes(connection.heard) == b"\1\2\3\4"
-
-
-def test_input_of_a_replaced_connection_is_discarded() -> None:
+def test_input_of_a_closed_or_replaced_connection_is_discarded() -> None:
     """Messages still in flight from the peer's previous process are discarded."""
     loop, connection, deliveries = begin()
     deliveries.take(bytes(range(1, 20)))

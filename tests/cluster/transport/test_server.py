@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import socket
 import sys
+from types import SimpleNamespace
+from typing import Any, cast
 
 import msgpack
 import pytest
 
+from allsource.cluster.budgets import request_inbox
 from allsource.cluster.budgets.fair_share import FIRST
 from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.protocol.codec import encode_request
@@ -30,8 +33,9 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.cluster.sockets import connection as connection_module
-from allsource.cluster.transport import principal, server_connection
+from allsource.cluster.transport import server_connection
 from allsource.cluster.transport.server import CannotListen, Server
+from allsource.node.native.handler import NativeHandler
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotFound, Overloaded
 from tests.cluster.live import _OPENED, Caller, Recorder, ended, serve, until
@@ -156,7 +160,7 @@ async def test_the_queue_of_a_forwarded_user_is_bounded(
     server = await serve(handler)
     peer = await Caller(dialler()).connect(server.port)
     append = AppendRequest((AppendPart("s", -1, (Chunk(1, 1000, PLAIN, bytes(1000)),)),))
-    monkeypatch.setattr(principal, "WAITING_MAX", 100)
+    monkeypatch.setattr(request_inbox, "WAITING_MAX", 100)
     peer.session.request(0, 60_000, OnBehalf("modest", append))
     for number in range(1, 1000):
         peer.session.request(number, 60_000, OnBehalf("greedy", append))
@@ -165,8 +169,8 @@ async def test_the_queue_of_a_forwarded_user_is_bounded(
     assert isinstance(refused, Overloaded)
     assert "try again shortly" in refused.message
     assert len(peer.results) == 999 - FIRST - 100
-    monkeypatch.setattr(principal, "WAITING_MAX", 1000)
-    monkeypatch.setattr(principal, "WAITING_BYTES_MAX", 10_000)
+    monkeypatch.setattr(request_inbox, "WAITING_MAX", 1000)
+    monkeypatch.setattr(request_inbox, "WAITING_BYTES_MAX", 10_000)
     for number in range(1000, 1200):
         peer.session.request(number, 60_000, OnBehalf("third", append))
     peer.flush()
@@ -190,7 +194,9 @@ async def test_a_client_gets_no_slots_on_behalf_of_other_users(handler: Recorder
     frame = encode_frame(msgpack.packb([Kind.REQUESTS, [msgpack.unpackb(item) for item in asked]]))
     caller.writer.write(b"".join([*caller.session.take(), frame]))
     await until(lambda: len(handler.waiting) == len(asked))
-    assert {connection for connection, _, _ in handler.waiting} == {*server.connections}
+    assert {connection for connection, _, _ in handler.waiting} == {
+        one.caller for one in server.connections
+    }
     caller.close()
     await server.close()
 
@@ -355,20 +361,20 @@ async def test_an_invalid_request_gets_an_error_and_the_others_still_get_respons
     await server.close()
 
 
-async def test_a_handler_that_raises_fails_one_request_and_no_connection(handler: Recorder) -> None:
-    def answer(request: object) -> ClusterView:
+async def test_a_handler_that_raises_fails_one_request_and_no_connection() -> None:
+    def submit(request, *, reply, **_):
         if isinstance(request, ReadPartition):
             raise RuntimeError("a bug of ours")
-        return ClusterView({"up": True})
+        reply(ClusterView({"up": True}))
 
-    handler.answer = answer
+    node: Any = SimpleNamespace(now=SimpleNamespace(submit=submit, on_drain=id, lost=id))
     met: list[Exception] = []
 
     def on_fault(error: Exception) -> AllsourceError:
         met.append(error)
         return AllsourceError("ours")
 
-    server = await serve(handler, on_fault=on_fault)
+    server = await serve(cast(Recorder, NativeHandler(node, on_fault=on_fault)))
     peer = await Caller(dialler()).connect(server.port)
     peer.session.request(1, 5000, ReadPartition(0))
     assert (await peer.ask(2, DescribeCluster())) == ClusterView({"up": True})
@@ -471,10 +477,10 @@ async def test_the_last_pending_response_is_written_immediately(handler: Recorde
         caller.session.request(number, 5000, DescribeCluster())
     caller.flush()
     await until(lambda: len(handler.waiting) == 2)
-    connection.reply(0, ClusterView({}))
+    connection.caller.reply(0, ClusterView({}))
     assert connection._session.queued_bytes, "the other one may share its frame"
     await caller.answer(0)
-    connection.reply(1, ClusterView({}))
+    connection.caller.reply(1, ClusterView({}))
     assert not connection._session.queued_bytes
     await caller.answer(1)
     caller.close()
@@ -578,7 +584,7 @@ async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> 
         caller = await Caller(client()).connect(server.port)
         caller.writer.transport.pause_reading()  # type: ignore[attr-defined]
         for number in range(20):
-            caller.session.request(number, 5000, ReadPartition(0))
+            caller.session.request(number, 5000, DescribeCluster())
         caller.flush()
         deaf.append(caller)
     await until(lambda: server.memory.total > 1 << 20)

@@ -99,7 +99,7 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
     for name in users:
         behind, connection, counted = Served(), Connection(name), list[AllsourceError]()
         entrance = NativeHandler(cast(Participation, behind), users.get, refused=counted.append)
-        entrance.request(connection, 1, 100, row.asked, False)
+        entrance.requests(cast(Any, connection), [(1, 100, row.asked)], 0, False)
         [answer] = connection.told
         assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
         assert behind.seen == ([] if isinstance(answer, AccessDenied) else [row.asked])
@@ -110,15 +110,17 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
 @pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
 def test_the_client_secret_allows_every_native_request(row: Row) -> None:
     behind = Served()
-    NativeHandler(cast(Participation, behind)).request(Connection(""), 1, 100, row.asked, False)
+    NativeHandler(cast(Participation, behind)).requests(
+        cast(Any, Connection("")), [(1, 100, row.asked)], 0, False
+    )
     assert behind.seen == [row.asked]
 
 
 def test_a_removed_user_may_do_nothing() -> None:
     """The user's connection is closed, and requests that had already arrived on it are not served."""
     behind, connection = Served(), Connection("reader")
-    NativeHandler(cast(Participation, behind), lambda name: None).request(
-        connection, 1, 100, REQUESTS[0].asked, False
+    NativeHandler(cast(Participation, behind), lambda name: None).requests(
+        cast(Any, connection), [(1, 100, REQUESTS[0].asked)], 0, False
     )
     assert isinstance(connection.told[0], AccessDenied)
     assert behind.seen == []
