@@ -19,7 +19,7 @@ from allsource.client import arguments
 from allsource.client.arguments import Consistency
 from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in_a_thread
 from allsource.client.blocking_subscription import BlockingSubscription
-from allsource.client.client import DEFAULT_BACKOFF, PAGE_EVENTS, Client
+from allsource.client.client import DEFAULT_BACKOFF, PACKED_PAGE_EVENTS, PAGE_EVENTS, Client
 from allsource.client.consuming.options import Backoff, Poison, Table
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage
@@ -416,7 +416,7 @@ class BlockingClient:
         partitions: Iterable[int] | None = None,
         *,
         consistency: Consistency = "linearizable",
-        page: int = PAGE_EVENTS,
+        page: int = PACKED_PAGE_EVENTS,
     ) -> Iterator[PartitionPage]:
         """See `Client.scan_pages`."""
         return self._each(self._client.scan_pages(partitions, consistency=consistency, page=page), 1)

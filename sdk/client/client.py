@@ -82,6 +82,9 @@ from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subsc
 
 PAGE_EVENTS = 1000
 """The page size of the iterators."""
+PACKED_PAGE_EVENTS = 4000
+"""The page size of `scan_pages`. A page of bulk appends then spans several log entries, which reduces the
+node's work for each event."""
 
 DEFAULT_BACKOFF = Backoff()
 
@@ -614,9 +617,9 @@ class Client:
         partitions: Iterable[int] | None = None,
         *,
         consistency: Consistency = "linearizable",
-        page: int = PAGE_EVENTS,
+        page: int = PACKED_PAGE_EVENTS,
     ) -> AsyncGenerator[PartitionPage, None]:
-        """Like `scan`, but yields packed pages. `.events()` unpacks one."""
+        """Like `scan`, but yields packed pages. `.events()` unpacks one, and `.batch()` gives columns."""
         first = arguments.partition_read(0, None, page, consistency=consistency, limit_name="page")
         return paging.without_calls(self._scan(partitions, first))
 
