@@ -40,6 +40,7 @@ from allsource.config.network_exposure import transition_of
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
@@ -52,7 +53,6 @@ from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
 from allsource.node.compiled import loading
-from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers
@@ -308,13 +308,12 @@ def build_node(
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
     native_at, http_at = listen_address(settings, me), http_listen_address(settings, me)
+    admission = Admission(shares, accounts, clocks.steady, instruments.refused, audit)
     server = Server(
         NativeHandler(
             participation,
+            admission,
             users.named if users is not None else _no_user,
-            accounts,
-            instruments.refused,
-            audit,
             Faults(log, instruments, clocks.steady).met,
         ),
         _acceptor(
@@ -356,7 +355,7 @@ def build_node(
             instruments,
             users,
             audit,
-            Admission(shares, accounts, clocks.steady, instruments.refused),
+            admission,
             partial(formats.check_newcomer, peers=links),
         ),
         *http_at,

@@ -4,6 +4,9 @@ Unread responses and incomplete frames wait in memory. Each connection has a lim
 connections at their limits would be too much, so the total is limited too. Above `bytes_max`, the
 connections with the largest buffers are closed, one by one. Well-behaved callers buffer little, and only
 briefly.
+
+The HTTP port has an account of its own. It asks for `room` before it buffers, and rejects what does not
+fit, so it reports only each `change` of the total.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ class MemoryAccount:
     def note(self, holder: MemoryUser, size: int) -> None:
         """Record the connection's current buffer size."""
         of = self._of
-        self._set_total(self.total + size - of.get(holder, 0))
+        self.change(size - of.get(holder, 0))
         if size:
             of[holder] = size
         else:
@@ -48,7 +51,7 @@ class MemoryAccount:
 
     def forget(self, holder: MemoryUser) -> None:
         """The connection has ended."""
-        self._set_total(self.total - self._of.pop(holder, 0))
+        self.change(-self._of.pop(holder, 0))
 
     def holders(self) -> tuple[MemoryUser, ...]:
         """The connections with buffered bytes."""
@@ -57,11 +60,16 @@ class MemoryAccount:
     def recount(self) -> None:
         """Ask every connection for its current size."""
         self._of = {holder: size for holder in self._of if (size := holder.held_bytes())}
-        self._set_total(sum(self._of.values()))
+        self.change(sum(self._of.values()) - self.total)
 
-    def _set_total(self, total: int) -> None:
-        self.total = total
-        self.is_under_pressure = total > self.bytes_max // 2
+    def room(self) -> int:
+        """How many more bytes may be buffered."""
+        return max(0, self.bytes_max - self.total)
+
+    def change(self, by: int) -> None:
+        """Adjust the total."""
+        self.total += by
+        self.is_under_pressure = self.total > self.bytes_max // 2
 
     def _reduce_usage(self) -> None:
         self.recount()

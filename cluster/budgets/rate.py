@@ -1,7 +1,7 @@
 """A rate limiter: a token bucket whose balance can go negative.
 
 The cost of a request is often known only after its response, so it is charged afterwards and may leave a
-debt. The next request waits until the debt is paid. At most one second of unused budget is saved. The state
+debt. The next request waits until the debt is paid. Only a limited unused budget is saved. The state
 is a single number: the time at which all past use is paid for.
 
 A rejected caller is told when to retry. If thousands retried at the same moment, nearly all would be
@@ -11,7 +11,6 @@ rejected again, so each gets its own time, after those of the others.
 from __future__ import annotations
 
 SAVED_US = 1_000_000
-"""The burst size after an idle period, as a duration at the full rate."""
 WAIT_US_MAX = 10_000_000
 """The longest retry delay, because the callers ahead may never return."""
 COST_US_MAX = 60_000_000
@@ -19,20 +18,29 @@ COST_US_MAX = 60_000_000
 
 
 class TokenBucket:
-    """A limit of `per_s` units per second. Times are microseconds of one monotonic clock."""
+    """A limit of `per_s` units per second. Times are microseconds of one monotonic clock. `saved_us` is
+    the burst size, as a duration at the full rate."""
 
-    __slots__ = ("_paid_until_us", "_promised_until_us", "per_s")
+    __slots__ = ("_paid_until_us", "_promised_until_us", "_saved_us", "per_s")
 
-    def __init__(self, per_s: int, now_us: int) -> None:
+    def __init__(self, per_s: float, now_us: int, saved_us: int = SAVED_US) -> None:
         self.per_s = per_s
-        self._paid_until_us = now_us - SAVED_US
+        self._saved_us = saved_us
+        self._paid_until_us = now_us - saved_us
         self._promised_until_us = now_us
 
     def charge(self, amount: int, now_us: int) -> None:
         """Charge a finished request. The debts of concurrent requests add up without limit; otherwise a
         caller that asked for a thousand pages at once would pay for one."""
-        since = max(self._paid_until_us, now_us - SAVED_US)
-        self._paid_until_us = since + min(amount * 1_000_000 // self.per_s, COST_US_MAX)
+        since = max(self._paid_until_us, now_us - self._saved_us)
+        self._paid_until_us = since + min(int(amount * 1_000_000 // self.per_s), COST_US_MAX)
+
+    def takes(self, now_us: int) -> bool:
+        """Charge one unit and return True, unless there is a debt."""
+        if self.debt_us(now_us) > 0:
+            return False
+        self.charge(1, now_us)
+        return True
 
     def debt_us(self, now_us: int) -> int:
         """The time until the debt is paid; 0 or less if a request may start now."""
@@ -42,5 +50,5 @@ class TokenBucket:
         """Reserve a retry time for a rejected request of this cost, and return the delay."""
         begin = max(self._promised_until_us, self._paid_until_us, now_us)
         if begin - now_us < WAIT_US_MAX:
-            self._promised_until_us = begin + amount * 1_000_000 // self.per_s
+            self._promised_until_us = begin + int(amount * 1_000_000 // self.per_s)
         return min(begin - now_us, WAIT_US_MAX)

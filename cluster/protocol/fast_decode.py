@@ -1,6 +1,6 @@
 """The fast path for decoding: batches of a single type, decoded and validated in C.
 
-Nearly all frames are batches of appends, append results or pages, packed with `payload.batch_prefix`. For
+Nearly all frames are batches of appends, stream reads or results, packed with `payload.batch_prefix`. For
 those, msgspec does in one pass what `payload.unpack` and `shapes` do in two, in a third of the time. This
 is only an optimization: any frame that it does not accept falls back to `codec`, which also reports the
 errors. For an accepted frame, `codec` would return the same values within the same memory bounds; a test
@@ -18,11 +18,13 @@ from allsource.cluster.protocol.codec import TIMEOUT_MS_MAX, Op, RequestItem, Re
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.payload import LARGE_VALUES_MAX, SMALL_ARRAY_MAX, SMALL_BYTES, UINT_MAX
 from allsource.cluster.protocol.requests import (
+    TYPES_MAX,
     AppendedStream,
     AppendPart,
     AppendRequest,
     AppendResult,
     PartitionPage,
+    ReadStream,
     Run,
     StreamPage,
 )
@@ -53,24 +55,36 @@ def _batch(kind: Kind, *elements: Any) -> Callable[[bytes | memoryview], Any]:
 
 _Runs = Annotated[tuple[Run, ...], msgspec.Meta(max_length=LARGE_VALUES_MAX)]
 
-_appends = _batch(
-    Kind.REQUESTS,
-    Natural,
-    Annotated[int, msgspec.Meta(ge=0, le=TIMEOUT_MS_MAX)],
-    _exactly(Op.APPEND),
-    tuple[AppendPart, ...],
-    Annotated[int, msgspec.Meta(ge=-1, le=UINT_MAX)],
-    tuple[Mark, ...],
-    Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)],
-)
+_Types = Annotated[tuple[str, ...], msgspec.Meta(max_length=TYPES_MAX)]
+
+
+def _asks(op: Op, *elements: Any) -> Callable[[bytes | memoryview], Any]:
+    timeout_ms = Annotated[int, msgspec.Meta(ge=0, le=TIMEOUT_MS_MAX)]
+    return _batch(Kind.REQUESTS, Natural, timeout_ms, _exactly(op), *elements)
 
 
 def _answers(op: Op, *elements: Any) -> Callable[[bytes | memoryview], Any]:
     return _batch(Kind.RESULTS, Natural, _exactly(op), *elements)
 
 
+# Both tables are keyed by an item's first byte, which encodes its number of elements.
+_ASKS: dict[int, tuple[type[Any], Callable[[bytes | memoryview], Any]]] = {
+    _FIXARRAY + 7: (
+        AppendRequest,
+        _asks(
+            Op.APPEND,
+            tuple[AppendPart, ...],
+            Annotated[int, msgspec.Meta(ge=-1, le=UINT_MAX)],
+            tuple[Mark, ...],
+            Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)],
+        ),
+    ),
+    _FIXARRAY + 13: (
+        ReadStream,
+        _asks(Op.READ_STREAM, str, Natural, Natural, bool, _Types, _Types, Natural, bool, str, bool),
+    ),
+}
 _ANSWERS: dict[int, tuple[type[Any], Callable[[bytes | memoryview], Any]]] = {
-    # Keyed by an item's first byte, which encodes its number of elements.
     _FIXARRAY + 9: (
         AppendResult,
         _answers(Op.APPEND, Natural, Natural, Natural, Natural, tuple[AppendedStream, ...], bool, Natural),
@@ -84,20 +98,21 @@ _ANSWERS: dict[int, tuple[type[Any], Callable[[bytes | memoryview], Any]]] = {
         _answers(Op.READ_PARTITION, Natural, Natural, Natural, bool, _Runs),
     ),
 }
-_APPEND_HEAD = _FIXARRAY + 7
 
 
 def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
-    """The requests of a small REQUESTS frame that has only appends; None to fall back to `codec`."""
+    """The requests of a small REQUESTS frame of a single type; None to fall back to `codec`."""
     if not _FIRST_ITEM_AT < len(payload) <= SMALL_BYTES or payload[1] != Kind.REQUESTS:
         return None  # a frame of consensus messages, on a peer's connection
-    if payload[_FIRST_ITEM_AT] != _APPEND_HEAD:
+    found = _ASKS.get(payload[_FIRST_ITEM_AT])
+    if found is None:
         return None
+    make, decode = found
     try:
-        items: tuple[tuple[Any, ...], ...] = _appends(payload)[1]
+        items: tuple[tuple[Any, ...], ...] = decode(payload)[1]
     except _UNREADABLE:
         return None
-    return [(item[0], item[1], new_tuple(AppendRequest, item[3:])) for item in items]
+    return [(item[0], item[1], new_tuple(make, item[3:])) for item in items]
 
 
 def quick_results(payload: bytes | memoryview) -> list[ResultItem] | None:

@@ -3,42 +3,37 @@
 The same loop runs heartbeats and consensus. When much arrives at once (a thousand requests, or a hundred
 large bodies that complete together), a listener uses its budget and defers the rest to later iterations, in
 order.
+
+This work runs later or inside a library, so no clock can measure it. The budget is a `TimeSlices` whose
+clock stands still, and which is charged each estimated cost.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
+
+from allsource.cluster.budgets.time_slices import TimeSlices
 
 
 class AcceptBudget:
     """A budget of `most` units of work per loop iteration."""
 
     def __init__(self, most: int, loop: asyncio.AbstractEventLoop) -> None:
-        self._most = most
-        self._left = most
         self._loop = loop
-        self._waiting: deque[tuple[int, Callable[[], object]]] = deque()
-        self._is_scheduled = False
+        self._turns = TimeSlices(loop.call_soon, int, most)
 
     def take(self, cost: int) -> bool:
         """Spend `cost` now, if budget is left and nothing is queued. The last call may overdraw the
         budget."""
-        if self._waiting or self._left <= 0:
-            return False
-        self._left -= cost
-        self._schedule()
-        return True
+        if has_time := self._turns.has_time():
+            self._turns.charge(cost)
+        return has_time
 
     def call(self, cost: int, run: Callable[[], object]) -> None:
-        """Call `run` now, or queue it for a later iteration. If a queued `run` returns False, it had
-        nothing left to do and its cost is refunded."""
-        if self.take(cost):
-            run()
-        else:
-            self._waiting.append((cost, run))
-            self._schedule()
+        """Call `run` now, or queue it for a later iteration. If `run` returns False, it had
+        nothing left to do and costs nothing."""
+        self._turns.add(_Job(self._turns, cost, run))
 
     def turn(self, cost: int) -> asyncio.Future[None]:
         """A future that completes when work of this cost may start. Completing or cancelling it earlier
@@ -54,18 +49,14 @@ class AcceptBudget:
         self.call(cost, begin)
         return mine
 
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._next_iteration)
 
-    def _next_iteration(self) -> None:
-        self._is_scheduled = False
-        self._left = self._most
-        while self._waiting and self._left > 0:
-            cost, run = self._waiting.popleft()
-            self._left -= cost
-            if run() is False:
-                self._left += cost
-        if self._left < self._most:
-            self._schedule()
+class _Job:
+    """One call and its cost (`time_slices.Worker`)."""
+
+    def __init__(self, turns: TimeSlices, cost: int, run: Callable[[], object]) -> None:
+        self._turns, self._cost, self._run = turns, cost, run
+
+    def step(self) -> bool:
+        if self._run() is not False:
+            self._turns.charge(self._cost)
+        return False

@@ -1,19 +1,19 @@
-"""Authorization and per-user limits.
+"""Admission: authorization and per-user limits.
 
+* `pipeline`: the steps that both ports apply to a request.
 * `grants`: roles, and the name patterns that they are granted on.
 * `users`: users with their tokens, certificates and grants.
 * `authorization`: decides whether a user may make a request.
 * `redaction`: removes from a response what the user may not see.
+* `auditing`: the audit record of a truncation, deletion or erasure.
 * `limits`: the per-user limits.
 * `accounts`: enforces those limits on this node.
 * `file`: parses and validates the users file.
 * `watcher`: reloads the users file when it changes.
 
-All but the last two are pure.
+All but `pipeline`, `auditing` and the last two are pure.
 
-Each API authenticates callers in its own way (`cluster.protocol.access_token`, `node.http.callers`) and
-then calls `authorization`. The node that the client reached decides; requests forwarded by peers are
-trusted.
+The node that the client reached decides; requests forwarded by peers are trusted.
 
 Grants cover names, whether or not they exist. A decision needs no lookup, and a denial does not reveal what
 exists.

@@ -1,7 +1,6 @@
 """The system stream `$audit`, which records administrative actions, deletions and rejected credentials.
 
 * `record`: the content of an audit event (pure).
-* `deletions`: the record of a truncation, deletion or erasure.
 * `rate_limit`: bounds the number of records (pure).
 * `trail`: appends the records in the background.
 

@@ -8,25 +8,14 @@ records. Successful ones have none, because each is an authorized write anyway.
 
 from __future__ import annotations
 
+from allsource.cluster.budgets.rate import TokenBucket
+
 AT_ONCE = 100
 """The largest burst of records."""
 EVERY_S = 30.0
 """The time after which one more record is allowed."""
 
 
-class RecordLimiter:
-    """The rate limiter for one kind of record. Times are monotonic seconds."""
-
-    __slots__ = ("_whole_at_s",)
-
-    def __init__(self) -> None:
-        self._whole_at_s = float("-inf")
-        """When a full burst is available again."""
-
-    def takes(self, now_s: float) -> bool:
-        """Whether one more record is allowed now. If so, it is counted."""
-        whole_at_s = max(self._whole_at_s, now_s) + EVERY_S
-        if whole_at_s - now_s > AT_ONCE * EVERY_S:
-            return False
-        self._whole_at_s = whole_at_s
-        return True
+def record_limiter(now_us: int) -> TokenBucket:
+    """The rate limiter for one kind of record. The last record of a burst is its debt."""
+    return TokenBucket(1 / EVERY_S, now_us, int((AT_ONCE - 1) * EVERY_S * 1_000_000))

@@ -19,7 +19,7 @@ from functools import partial
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
-from allsource.node.audit.rate_limit import RecordLimiter
+from allsource.node.audit.rate_limit import record_limiter
 from allsource.node.audit.record import Record, fitting
 from allsource.node.observe.audit import DONE, KINDS
 from allsource.node.observe.log_backoff import LogBackoff
@@ -59,7 +59,9 @@ class AuditTrail:
         self._log = log
         self._steady_us = steady_us
         self._wall_us = wall_us
-        self._limiters = {(kind, deletes): RecordLimiter() for kind in KINDS for deletes in (False, True)}
+        self._limiters = {
+            (kind, deletes): record_limiter(steady_us()) for kind in KINDS for deletes in (False, True)
+        }
         self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
         self._deletions: asyncio.Queue[Record] = asyncio.Queue(DELETIONS_WAITING_MAX)
         self._missing = 0
@@ -76,7 +78,7 @@ class AuditTrail:
         is_unlimited = kind == DONE and record.is_deletion
         queue = self._deletions if is_unlimited else self._waiting
         limiter = self._limiters[kind, record.is_deletion]
-        if queue.full() or not (is_unlimited or limiter.takes(self._steady_us() / 1_000_000)):
+        if queue.full() or not (is_unlimited or limiter.takes(self._steady_us())):
             self._leave_out(1)
             return
         queue.put_nowait(record)

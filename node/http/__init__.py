@@ -11,7 +11,6 @@ Connections. Anyone who can reach the port can send anything, so every cost is b
     connection           one connection: its phase, buffered bytes and protocol errors
     connection_context   what handlers report to their connection
     timeouts             the deadline or minimum rate of each phase
-    byte_budget          the memory limit (`limits.held_bytes_max`)
     error_log            rate-limited log lines about clients
 
 Requests::
@@ -21,7 +20,6 @@ Requests::
     proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
     negotiation          `Accept` and `Accept-Encoding`
     callers              authentication
-    admission            authorization and per-user limits
     auditing             audit records of administrative requests
     queries              path and query parameters
     bodies               reads a body: JSON or msgpack, uncompressed, of bounded size

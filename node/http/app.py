@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler, Middleware
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
-from allsource.node.http.admission import Admission
+from allsource.node.admission.pipeline import Admission
 from allsource.node.http.backups import Backups, backup_routes
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
@@ -97,7 +97,7 @@ def make_app(
     - `retention` previews changes of the retention policies.
     - `hosts` are the accepted `Host` names.
     - `callers` authenticates requests; without it, no credential is required.
-    - `admission` applies per-user limits and fair queueing.
+    - `admission` authorizes requests, applies per-user limits and fair queueing, and audits deletions.
     - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
     - `proxies` are the reverse proxies whose forwarding headers count.
     - `insecure` counts the anonymous requests that `callers` admits and, with `counts_plain`, those without
@@ -106,6 +106,7 @@ def make_app(
     hosts, proxies = hosts or Hosts(), proxies or Proxies()
     every_answer = _every_answer(answered, default_error_log(), hosts, proxies, callers, founding_id)
     audit = audit or default_audit()
+    admission = admission or Admission(audit=audit)
     counting = [] if insecure is None else [_counting(insecure, callers, counts_plain=counts_plain)]
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
     subscriptions = Subscriptions(service, partitions, callers, admission)
@@ -113,7 +114,7 @@ def make_app(
     streams = Streams(service, limits, partitions, admission)
     routes = [
         *streams.routes(),
-        *deletion_routes(streams.submit, partitions, audit),
+        *deletion_routes(streams.submit, partitions),
         *subscriptions.routes(),
     ]
     routes += retention_routes(service, limits, audit, retention)

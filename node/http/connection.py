@@ -193,7 +193,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
 
     def _reject_over_budget(self) -> None:
         self._listener.error_log.client(
-            "HTTP: memory limit reached; connection closed", held=self._listener.budget.held
+            "HTTP: memory limit reached; connection closed", held=self._listener.budget.total
         )
         if self._timeout_watch.phase in (Phase.HEAD, Phase.BODY) and self.transport is not None:
             self.transport.write(_OVERLOADED)  # no response has started
@@ -258,8 +258,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         return True
 
     def has_room_ahead(self) -> bool:
-        budget = self._listener.budget
-        return budget.held < budget.most // 2  # the rest is for requests; any one page is admitted
+        return not self._listener.budget.is_under_pressure  # the other half is for requests
 
     def hold_ahead(self, more: int) -> None:
         if self.transport is not None:

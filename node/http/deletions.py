@@ -22,25 +22,22 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult
-from allsource.node.audit.deletions import record_deletion
 from allsource.node.http import rawjson, schemas
 from allsource.node.http.bodies import read_body, read_bytes
-from allsource.node.http.callers import caller_of
 from allsource.node.http.queries import Query, stream_of
 from allsource.node.http.responses import respond
 from allsource.node.http.shapes import Removed
-from allsource.node.observe.audit import Audit
 from allsource.storage.model import deletions
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, OutcomeUnknown
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import new_event_id
 
 BODY_BYTES_MAX = 128 << 10
 """Enough for a list of 10,000 versions."""
 
 Submit = Callable[[web.Request, AppendRequest, Query], Awaitable[AppendResult]]
-"""Authorizes an append, submits it, and returns its result."""
+"""Authorizes, submits and audits an append, and returns its result."""
 
 _Version = Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
 _Expected = Annotated[
@@ -72,7 +69,7 @@ class Erase(msgspec.Struct, forbid_unknown_fields=True):
 _Body = TypeVar("_Body", Truncate, Erase)
 
 
-def deletion_routes(submit: Submit, partitions: int, audit: Audit) -> list[web.RouteDef]:
+def deletion_routes(submit: Submit, partitions: int) -> list[web.RouteDef]:
     """The three routes."""
 
     async def delete(request: web.Request) -> web.Response:
@@ -97,15 +94,7 @@ def deletion_routes(submit: Submit, partitions: int, audit: Audit) -> list[web.R
         return await remove(request, deletions.erasure(stream, versions, body.expected_version), query)
 
     async def remove(request: web.Request, command: deletions.Deletion, query: Query) -> web.Response:
-        outcome = OutcomeUnknown.code  # if the handler is cancelled or has a bug
-        try:
-            result = await submit(request, deletion_request(command, new_event_id(), partitions), query)
-            outcome = "done"
-        except AllsourceError as error:
-            outcome = error.code
-            raise
-        finally:
-            record_deletion(audit, caller_of(request).user.name, request.remote or "", command, outcome)
+        result = await submit(request, deletion_request(command, new_event_id(), partitions), query)
         removed: Removed = {
             "stream": command.stream,
             "partition": result.partition,

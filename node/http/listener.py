@@ -9,10 +9,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, Protocol, TypeVar
 
+from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.listener import PendingHandshake
-from allsource.node.http.byte_budget import ByteBudget
 from allsource.node.http.error_log import ClientErrorLog, aiohttp_logger
 from allsource.node.http.timeouts import Timeouts
 
@@ -58,7 +58,7 @@ class HttpListener:
     def __init__(self, limits: ListenerLimits, error_log: ClientErrorLog, loop: AbstractEventLoop) -> None:
         self.connections_max = limits.connections_max
         self.timeouts = limits.timeouts
-        self.budget = ByteBudget(limits.held_bytes_max)
+        self.budget = MemoryAccount(limits.held_bytes_max)
         self.packets = AcceptBudget(PACKETS_PER_TURN, loop)
         self.bytes = AcceptBudget(BYTES_PER_TURN, loop)
         self.error_log = error_log

@@ -13,12 +13,12 @@ import msgspec
 from aiohttp import web
 
 from allsource.config.schema import Limits
+from allsource.node.admission.pipeline import Service
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import SIGNED_BYTES_MAX, caller_of
 from allsource.node.http.errors import PreconditionFailed
 from allsource.node.http.queries import Query
 from allsource.node.http.responses import respond
-from allsource.node.http.streams import Service
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.internal import within
 from allsource.node.retention.policies import authorize, change_policies, read_policies

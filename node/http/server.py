@@ -70,7 +70,7 @@ class HttpServer:
     @property
     def held_bytes(self) -> int:
         """Bytes held for pending requests and unread responses."""
-        return self._http_listener.budget.held if self._http_listener is not None else 0
+        return self._http_listener.budget.total if self._http_listener is not None else 0
 
     async def start(self) -> None:
         """Start listening. Raises `AllsourceError` with advice if the address cannot be bound."""

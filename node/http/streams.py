@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from aiohttp import web
 
@@ -34,9 +34,9 @@ from allsource.cluster.protocol.requests import (
     until_of,
 )
 from allsource.config.schema import Limits
+from allsource.node.admission.pipeline import Admission, Service, UserAdmission
 from allsource.node.http import json_bodies, msgpack_bodies
 from allsource.node.http import responses as answers
-from allsource.node.http.admission import Admission, UserAdmission
 from allsource.node.http.appends import AppendDraft, as_format_1_stored, request_of
 from allsource.node.http.bodies import (
     COMPACT_RETRIES,
@@ -45,7 +45,7 @@ from allsource.node.http.bodies import (
     read_body,
     read_bytes,
 )
-from allsource.node.http.callers import Unauthorized, caller_of
+from allsource.node.http.callers import caller_of
 from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
 from allsource.node.http.cloudevents.redelivery import as_first_delivered, stored_pages
 from allsource.node.http.connection_context import connection_context_of
@@ -67,25 +67,6 @@ _R = TypeVar("_R", AppendResult, StreamPage, PartitionPage, TagPage, MarkState, 
 _P = TypeVar("_P", StreamPage, PartitionPage, TagPage)
 
 
-class Service(Protocol):
-    """What the routes need from the node: submit a request and get exactly one reply."""
-
-    def submit(
-        self,
-        request: Request,
-        *,
-        timeout_ms: int,
-        forwarded: bool,
-        reply: Callable[[Result | AllsourceError], None],
-        user: str = "",
-    ) -> None:
-        """Call `reply` exactly once, within `timeout_ms`, on the event loop, possibly before returning.
-
-        `forwarded` marks a request from a peer, which is not forwarded again. `user` is the caller.
-        """
-        ...
-
-
 class Streams:
     """The handlers. `partitions` is the cluster's number of partitions."""
 
@@ -94,7 +75,7 @@ class Streams:
         service: Service,
         limits: Limits,
         partitions: int,
-        admission: Admission | None = None,
+        admission: Admission,
     ) -> None:
         """`admission` is the one given to `make_app`."""
         self._service = service
@@ -347,16 +328,8 @@ class Streams:
                 answer.set_result(outcome)
 
         timeout_ms = within_ms or query.timeout_ms(self._limits)
-        user_admission = UserAdmission(caller.user, self._admission)
-        entry = await user_admission.enter(asked, timeout_ms, reply)
-        try:
-            caller.check_again()  # waiting for the body and a slot may have taken minutes
-        except Unauthorized as error:
-            entry.reply(error)  # releases the slot
-        else:
-            self._service.submit(
-                asked, timeout_ms=entry.timeout_ms, forwarded=False, reply=entry.reply, user=entry.user
-            )
+        admission = UserAdmission(self._admission, self._service, caller.user, request.remote or "")
+        await admission.submit(asked, timeout_ms, reply, check_again=caller.check_again)
         outcome = await answer
         if not isinstance(asked, AppendRequest):  # an append has taken effect, so report its outcome
             caller.check_again()

@@ -1,4 +1,4 @@
-"""Dispatches what arrives on the native port, and authorizes users' requests."""
+"""Dispatches what arrives on the native port."""
 
 from __future__ import annotations
 
@@ -12,45 +12,36 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Hello
 from allsource.cluster.protocol.requests import AppendRequest, Request
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.authorization import refusal
-from allsource.node.admission.redaction import Reply, redacting
+from allsource.node.admission.pipeline import Admission
+from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import WITH_CLIENT_SECRET, User, Users
-from allsource.node.audit.deletions import auditing
-from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.internal import within
 from allsource.node.requests.service import Service, system_stream_of
 from allsource.node.retention.policies import NativeChanges
-from allsource.storage.model.errors import AllsourceError, Overloaded
-from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
+from allsource.storage.model.partition import POLICY_STREAM
 
 
 class NativeHandler:
     """Handles requests, consensus messages and heartbeats from the native port.
 
     `participation` drops consensus messages until this node has joined. `user_of` looks up a user's current
-    entry. `accounts` tracks per-user limits. `refused` is called for each request rejected here.
-    `audit` records clients' deletions and changes of retention policies. `on_fault` turns an unexpected
-    exception into the response.
+    entry. `on_fault` turns an unexpected exception into the response.
     """
 
     def __init__(
         self,
         participation: Participation,
+        admission: Admission,
         user_of: Callable[[str], User | None] = lambda name: None,
-        accounts: Accounts | None = None,
-        refused: Callable[[AllsourceError], None] = lambda error: None,
-        audit: Audit | None = None,
         on_fault: OnFault = not_expected,
     ) -> None:
-        self._on_fault = on_fault
-        self._audit = audit
-        self._policy_changes = None if audit is None else NativeChanges(audit)
         self._participation = participation
+        self._admission = admission
         self._user_of = user_of
-        self._accounts = accounts
-        self._refused = refused
+        self._on_fault = on_fault
+        self._policy_changes = None if admission.audit is None else NativeChanges(admission.audit)
 
     def requests(self, caller: RequestInbox, batch: Batch, waited_ms: int, forwarded: bool) -> None:
         """Requests of a client, or (`forwarded`) of a peer. An exception fails only its request, because a
@@ -70,58 +61,23 @@ class NativeHandler:
                 caller.reply(request_id, self._on_fault(error))
 
     def _admit(
-        self, connection: RequestInbox, reply: Reply, timeout_ms: int, request: Request, forwarded: bool
+        self, caller: RequestInbox, reply: Reply, timeout_ms: int, request: Request, forwarded: bool
     ) -> None:
-        if isinstance(request, AppendRequest) and not forwarded and self._audit is not None:
-            parts = request.parts
-            if parts and parts[0].stream.startswith(DELETIONS):
-                who = connection.user or WITH_CLIENT_SECRET.name
-                reply = auditing(self._audit, who, connection.origin, request, reply)
-            elif parts and parts[0].stream == POLICY_STREAM and self._policy_changes is not None:
-                self._change_policies(self._policy_changes, connection, request, timeout_ms, reply)
-                return
-        if connection.user:
-            user = self._user_of(connection.user) or User(connection.user)  # a removed user has no grants
-            if (refused := refusal(user, request)) is not None:
-                self._refused(refused)
-                reply(refused)
-                return
-            reply = redacting(user, request, reply)
-            if self._accounts is not None:
-                try:
-                    reply = self._accounts.admit(user.name, request, reply)
-                except Overloaded as error:
-                    self._refused(error)
-                    reply(error)
-                    return
-        self._participation.now.submit(
-            request,
-            timeout_ms=timeout_ms,
-            forwarded=forwarded,
-            reply=reply,
-            source=connection,
-            user=connection.user,
-        )
+        node, name, changes = self._participation.now, caller.user, self._policy_changes
+        if forwarded:  # the node that the client reached has admitted it
+            node.submit(request, timeout_ms=timeout_ms, forwarded=True, reply=reply, source=caller)
+            return
+        user = (self._user_of(name) or User(name)) if name else WITH_CLIENT_SECRET  # removed: no grants
+        if changes and isinstance(request, AppendRequest) and system_stream_of(request) == POLICY_STREAM:
+            changes.start(within(node.submit, timeout_ms), user, caller.origin, request, reply)
+        else:
+            self._admission.submit(node, user, caller.origin, request, timeout_ms, reply, caller)
 
-    def _change_policies(
-        self,
-        changes: NativeChanges,
-        connection: RequestInbox,
-        request: AppendRequest,
-        timeout_ms: int,
-        reply: Reply,
-    ) -> None:
-        name = connection.user
-        user = (self._user_of(name) or User(name)) if name else WITH_CLIENT_SECRET
-        changes.start(
-            within(self._participation.now.submit, timeout_ms), user, connection.origin, request, reply
-        )
-
-    def on_drain(self, connection: RequestInbox) -> None:
+    def on_drain(self, caller: RequestInbox) -> None:
         """A connection is writable again, or has closed."""
-        if connection.closing and self._accounts is not None:
-            self._accounts.disconnected(connection)
-        self._participation.now.on_drain(connection)
+        if caller.closing:
+            self._admission.accounts.disconnected(caller)
+        self._participation.now.on_drain(caller)
 
     def messages(self, peer: str, messages: list[Message]) -> None:
         """Consensus messages of a peer, in order."""

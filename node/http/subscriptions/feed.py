@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, Request, Result
+from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, Result
 from allsource.cluster.protocol.subscriptions import (
     Page,
     deleted_at,
@@ -23,7 +23,8 @@ from allsource.cluster.protocol.subscriptions import (
     span_of,
     span_of_missing,
 )
-from allsource.node.http.admission import UserAdmission
+from allsource.node.admission.pipeline import Service as Submitter
+from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.streams import size_of
 from allsource.node.requests.context import Source
@@ -45,19 +46,8 @@ _Place = tuple[Track, int]
 """Where a page begins."""
 
 
-class Service(Protocol):
+class Service(Submitter, Protocol):
     """What the feed needs from the node."""
-
-    def submit(
-        self,
-        request: Request,
-        *,
-        timeout_ms: int,
-        forwarded: bool,
-        reply: Callable[[Result | AllsourceError], None],
-        source: Source | None = None,
-        user: str = "",
-    ) -> None: ...
 
     @property
     def on_drain(self) -> Callable[[Source], None]: ...
@@ -201,15 +191,7 @@ class ServiceFeed:
                 self._hold(place, size_of(outcome))
             answer.set_result(outcome)
 
-        entry = await self._user_admission.enter(asked, timeout_ms, reply)
-        self._service.submit(
-            asked,
-            timeout_ms=entry.timeout_ms,
-            forwarded=False,
-            reply=entry.reply,
-            source=self,
-            user=entry.user,
-        )
+        await self._user_admission.submit(asked, timeout_ms, reply, self)
         outcome = await answer
         if isinstance(outcome, AllsourceError):
             self.is_closed = isinstance(outcome, ShuttingDown)

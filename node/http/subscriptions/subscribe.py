@@ -9,8 +9,8 @@ from functools import partial
 from aiohttp import web
 
 from allsource.cluster.protocol.subscriptions import read_of
+from allsource.node.admission.pipeline import Admission, UserAdmission
 from allsource.node.admission.users import Users
-from allsource.node.http.admission import Admission, UserAdmission
 from allsource.node.http.callers import Caller, Callers, caller_of
 from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import error_body
@@ -25,7 +25,6 @@ from allsource.node.http.subscriptions.transports import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.events import Event
-from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.subscriptions import Selection, Span, Track, selection_of
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start, Subscription
@@ -44,9 +43,9 @@ class Subscriptions:
     def __init__(
         self,
         service: Service,
-        partitions: int = PARTITION_COUNT,
-        callers: Callers | None = None,
-        admission: Admission | None = None,
+        partitions: int,
+        callers: Callers | None,
+        admission: Admission,
     ) -> None:
         self._admission = admission
         self._service = service
@@ -78,8 +77,8 @@ class Subscriptions:
         context, caller = connection_context_of(request), caller_of(request)
         selection = _selection_in(query)
         first, *_ = selection.tracks(self._partitions)
-        user_admission = UserAdmission(caller.user, self._admission)
-        user_admission.check(read_of(first, 1, selection, PAGE_EVENTS))
+        user_admission = UserAdmission(self._admission, self._service, caller.user)
+        self._admission.check(caller.user, read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
         feed = ServiceFeed(self._service, self._partitions, context, user_admission, selection.prefix)
         events = Subscription(

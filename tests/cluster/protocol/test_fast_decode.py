@@ -22,11 +22,13 @@ from allsource.cluster.protocol.payload import (
     unpack,
 )
 from allsource.cluster.protocol.requests import (
+    TYPES_MAX,
     AppendPart,
     AppendRequest,
     AppendResult,
     DescribeCluster,
     PartitionPage,
+    ReadStream,
     Request,
     StreamPage,
 )
@@ -36,6 +38,7 @@ from tests.cluster.protocol.wire_samples import REQUESTS, RESULTS, RUN, client, 
 from tests.memory import at_most
 
 APPENDS = [request for request in REQUESTS if isinstance(request, AppendRequest)]
+READS = [request for request in REQUESTS if isinstance(request, ReadStream)]
 QUICK = (AppendResult, StreamPage, PartitionPage)
 
 
@@ -76,6 +79,13 @@ def test_results_decode_as_in_the_codec(result: Any) -> None:
     assert typed(found) == typed(decode_results(unpack(payload)))
 
 
+def test_stream_reads_decode_as_in_the_codec() -> None:
+    payload = requests_of(*READS, ReadStream("s", types=("T",) * TYPES_MAX))
+    assert typed(quick_requests(payload)) == typed(decode_requests(unpack(payload)))
+    assert quick_requests(requests_of(ReadStream("s", not_types=("T",) * (TYPES_MAX + 1)))) is None
+    assert quick_requests(requests_of(READS[0], APPENDS[0])) is None
+
+
 def test_sessions_use_the_fast_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = pair()
 
@@ -98,7 +108,7 @@ def test_sessions_use_the_fast_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
 # fallback to the codec
 
 
-@pytest.mark.parametrize("request_", [r for r in REQUESTS if not isinstance(r, AppendRequest)])
+@pytest.mark.parametrize("request_", [r for r in REQUESTS if not isinstance(r, AppendRequest | ReadStream)])
 def test_other_requests_fall_back_to_the_codec(request_: Request) -> None:
     for payload in (requests_of(request_), requests_of(APPENDS[0], request_)):
         assert quick_requests(payload) is None
@@ -197,7 +207,8 @@ def places(values: list[Any]) -> Iterator[tuple[list[Any], int]]:
 
 @pytest.mark.parametrize(
     "payload",
-    [requests_of(one) for one in APPENDS] + [results_of(r) for r in RESULTS if isinstance(r, QUICK)],
+    [requests_of(one) for one in APPENDS + READS]
+    + [results_of(r) for r in RESULTS if isinstance(r, QUICK)],
 )
 def test_every_boundary_value_in_every_position(payload: bytes) -> None:
     kind, [item] = msgpack.unpackb(payload)
@@ -214,7 +225,8 @@ def test_any_value_in_any_position(data: st.DataObject) -> None:
     """A valid frame in which one value is replaced, removed or added."""
     payload = data.draw(
         st.sampled_from(
-            [requests_of(one) for one in APPENDS] + [results_of(r) for r in RESULTS if isinstance(r, QUICK)]
+            [requests_of(one) for one in APPENDS + READS]
+            + [results_of(r) for r in RESULTS if isinstance(r, QUICK)]
         )
     )
     kind, items = msgpack.unpackb(payload)
@@ -237,7 +249,11 @@ def test_any_value_in_any_position(data: st.DataObject) -> None:
 
 @given(st.data())
 def test_any_change_of_bytes(data: st.DataObject) -> None:
-    frames = [requests_of(*APPENDS), results_of(*[r for r in RESULTS if isinstance(r, AppendResult)])]
+    frames = [
+        requests_of(*APPENDS),
+        requests_of(*READS),
+        results_of(*[r for r in RESULTS if isinstance(r, AppendResult)]),
+    ]
     frames += [results_of(r) for r in RESULTS if isinstance(r, StreamPage | PartitionPage)]
     frame = bytearray(data.draw(st.sampled_from(frames)))
     for _ in range(data.draw(st.integers(0, 3))):

@@ -35,6 +35,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.cluster.sockets import connection as connection_module
 from allsource.cluster.transport import server_connection
 from allsource.cluster.transport.server import CannotListen, Server
+from allsource.node.admission.pipeline import Admission
 from allsource.node.native.handler import NativeHandler
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotFound, Overloaded
@@ -374,7 +375,7 @@ async def test_a_handler_that_raises_fails_one_request_and_no_connection() -> No
         met.append(error)
         return AllsourceError("ours")
 
-    server = await serve(cast(Recorder, NativeHandler(node, on_fault=on_fault)))
+    server = await serve(cast(Recorder, NativeHandler(node, Admission(), on_fault=on_fault)))
     peer = await Caller(dialler()).connect(server.port)
     peer.session.request(1, 5000, ReadPartition(0))
     assert (await peer.ask(2, DescribeCluster())) == ClusterView({"up": True})

@@ -19,9 +19,9 @@ from allsource.config.admin_key import CLOCK_SKEW_MAX_S, signed_headers
 from allsource.config.schema import Limits
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import CHECKS
+from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User, Users
 from allsource.node.admission.watcher import UsersWatcher
-from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import PROBES, ROLE_OF, Callers
 from allsource.node.native.handler import NativeHandler
@@ -98,7 +98,7 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
     served = set()
     for name in users:
         behind, connection, counted = Served(), Connection(name), list[AllsourceError]()
-        entrance = NativeHandler(cast(Participation, behind), users.get, refused=counted.append)
+        entrance = NativeHandler(cast(Participation, behind), Admission(refused=counted.append), users.get)
         entrance.requests(cast(Any, connection), [(1, 100, row.asked)], 0, False)
         [answer] = connection.told
         assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
@@ -110,7 +110,7 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
 @pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
 def test_the_client_secret_allows_every_native_request(row: Row) -> None:
     behind = Served()
-    NativeHandler(cast(Participation, behind)).requests(
+    NativeHandler(cast(Participation, behind), Admission()).requests(
         cast(Any, Connection("")), [(1, 100, row.asked)], 0, False
     )
     assert behind.seen == [row.asked]
@@ -119,7 +119,7 @@ def test_the_client_secret_allows_every_native_request(row: Row) -> None:
 def test_a_removed_user_may_do_nothing() -> None:
     """The user's connection is closed, and requests that had already arrived on it are not served."""
     behind, connection = Served(), Connection("reader")
-    NativeHandler(cast(Participation, behind), lambda name: None).requests(
+    NativeHandler(cast(Participation, behind), Admission(), lambda name: None).requests(
         cast(Any, connection), [(1, 100, REQUESTS[0].asked)], 0, False
     )
     assert isinstance(connection.told[0], AccessDenied)

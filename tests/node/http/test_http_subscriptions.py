@@ -324,15 +324,15 @@ async def test_events_that_wait_for_credit_leave_memory_for_others(
     monkeypatch.setattr(module, "UNWANTED_S", 0.5)
     listener = node.running["n1"].parts.http._http_listener
     assert listener is not None
-    monkeypatch.setattr(listener.budget, "most", 2_000_000)
+    monkeypatch.setattr(listener.budget, "bytes_max", 2_000_000)
     for number in range(8):
         await append(http, "s", f"{number}" * 100_000)
     async with http.ws_connect("/v1/subscribe?stream=s&grant=1") as idle:
         assert await messages(idle, 1) == ["0" * 100_000]
-        assert listener.budget.held > 1_600_000
+        assert listener.budget.total > 1_600_000
         async with http.ws_connect("/v1/subscribe?stream=s&grant=8") as other:
             assert await messages(other, 8) == [f"{number}" * 100_000 for number in range(8)]
-        await until(lambda: listener.budget.held < 100_000, "everything to be forgotten")
+        await until(lambda: listener.budget.total < 100_000, "everything to be forgotten")
         await idle.send_json({"grant": 7})
         assert await messages(idle, 7) == [f"{number}" * 100_000 for number in range(1, 8)]
 

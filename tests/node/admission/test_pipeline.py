@@ -1,8 +1,10 @@
-"""HTTP admission: requests queue for a slot before they reach the service, and release it afterwards."""
+"""Requests queue for a slot before they reach the service, and release it afterwards. Deletions are
+audited whatever their outcome."""
 
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,10 +13,12 @@ from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.requests import AppendRequest, Pong, ReadMark, ReadStream
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.limits import Limits
+from allsource.node.admission.pipeline import Admission, UserAdmission
 from allsource.node.admission.users import User
-from allsource.node.http.admission import Admission, UserAdmission
-from allsource.storage.model.append import AppendPart
+from allsource.node.http.callers import Unauthorized
+from allsource.storage.model.append import AppendPart, deletion_request
 from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import AccessDenied, AllsourceError, Overloaded
 from allsource.storage.model.events import NewEvent
 from tests.node.users import grant
@@ -23,11 +27,32 @@ ORDERS = User("orders", grants=(grant("read"),), limits=Limits(inflight=1))
 LONG_MS = 60_000
 
 
-def user_admission(counted: list[AllsourceError] | None = None) -> UserAdmission:
+class Asker(UserAdmission):
+    """A caller that is also its own service."""
+
+    def __init__(self, user: User, admission: Admission) -> None:
+        self.submitted: list[Any] = []
+        service: Any = SimpleNamespace(
+            submit=lambda _, **how: self.submitted.append(SimpleNamespace(**how))
+        )
+        super().__init__(admission, service, user)
+
+    async def enter(self, request, timeout_ms, reply):
+        """The arguments with which the request reached the service. Raises the error if it did not."""
+        errors = []
+        await self.submit(
+            request, timeout_ms, lambda one: (errors.append if isinstance(one, Exception) else reply)(one)
+        )
+        if errors:
+            raise errors[0]
+        return self.submitted.pop()
+
+
+def user_admission(counted: list[AllsourceError] | None = None) -> Asker:
     """`counted` is called for each rejection."""
     shares = FairShares(lambda: 0, lambda: 0, lambda name: ORDERS.limits.inflight)
     accounts = Accounts(lambda name: ORDERS, lambda: 0, lambda limit: None)
-    return UserAdmission(
+    return Asker(
         ORDERS, Admission(shares, accounts, lambda: 0, ([] if counted is None else counted).append)
     )
 
@@ -88,16 +113,16 @@ async def test_a_rate_limited_request_releases_its_slot() -> None:
     accounts = Accounts(lambda name: orders, lambda: 0, lambda limit: None)
     admission = Admission(shares, accounts, lambda: 0)
     append = AppendRequest((AppendPart("s", 0, pack_events([NewEvent.json("T", 1)] * 3)),))
-    (await UserAdmission(orders, admission).enter(append, LONG_MS, lambda _: None)).reply(Pong())
+    (await Asker(orders, admission).enter(append, LONG_MS, lambda _: None)).reply(Pong())
     for _ in range(2):
         with pytest.raises(Overloaded, match="events_per_s"):
-            await UserAdmission(orders, admission).enter(append, LONG_MS, lambda _: None)
+            await Asker(orders, admission).enter(append, LONG_MS, lambda _: None)
 
 
 async def test_the_service_is_told_the_user() -> None:
     assert (await user_admission().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
     with_key = User("", has_key=True)
-    assert (await UserAdmission(with_key, None).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
+    assert (await Asker(with_key, Admission()).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
 
 
 async def test_a_long_poll_uses_no_slot() -> None:
@@ -109,3 +134,26 @@ async def test_a_long_poll_uses_no_slot() -> None:
     follower.reply(Pong())
     async with asyncio.timeout(60):
         await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
+
+
+async def test_a_deletion_is_audited_once_at_whichever_step_it_ends() -> None:
+    results: list[str] = []
+    audit: Any = SimpleNamespace(acted=lambda who, address, what, result, **_: results.append(result))
+    admission = Admission(FairShares(int, int, lambda name: 1), audit=audit)
+    eraser = User("eraser", grants=(grant("delete"),))
+    deletion = deletion_request(truncation("s", 2, "any"), bytes(16), 8)
+
+    def revoked() -> None:
+        raise Unauthorized("revoked")
+
+    with pytest.raises(AccessDenied):
+        await Asker(ORDERS, admission).enter(deletion, LONG_MS, id)
+    await Asker(eraser, admission).submit(deletion, LONG_MS, lambda _: None, check_again=revoked)
+    first = await Asker(eraser, admission).enter(deletion, LONG_MS, id)
+    with pytest.raises(Overloaded):
+        await Asker(eraser, admission).enter(deletion, 1, id)
+    first.reply(Pong())
+    broken: Any = SimpleNamespace(submit=lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        admission.submit(broken, eraser, "", deletion, LONG_MS, lambda _: None, None)
+    assert results == ["access_denied", "unauthorized", "overloaded", "done", "outcome_unknown"]

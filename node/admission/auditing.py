@@ -12,9 +12,10 @@ from allsource.storage.model.append import deletion_in
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.partition import DELETIONS
 
 
-def record_deletion(audit: Audit, who: str, address: str, command: Deletion, result: str) -> None:
+def _record(audit: Audit, who: str, address: str, command: Deletion, result: str) -> None:
     """Record the `result` of a deletion: `done` or an error code. A check that passed is not recorded."""
     if command.expected == NEVER_MET and result == WrongExpectedVersion.code:
         return
@@ -31,6 +32,8 @@ def record_deletion(audit: Audit, who: str, address: str, command: Deletion, res
 
 def auditing(audit: Audit, who: str, address: str, request: AppendRequest, reply: Reply) -> Reply:
     """Wrap `reply` to record the outcome, if the request is a well-formed deletion."""
+    if not request.parts or not request.parts[0].stream.startswith(DELETIONS):
+        return reply
     try:
         command = deletion_in(request)
     except InvalidRequest:
@@ -40,7 +43,7 @@ def auditing(audit: Audit, who: str, address: str, request: AppendRequest, reply
 
     def recorded(outcome: Result | AllsourceError) -> None:
         result = outcome.code if isinstance(outcome, AllsourceError) else "done"
-        record_deletion(audit, who, address, command, result)
+        _record(audit, who, address, command, result)
         reply(outcome)
 
     return recorded

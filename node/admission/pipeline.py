@@ -1,0 +1,209 @@
+"""The admission pipeline that both ports use between a client and the service.
+
+1. The port authenticates the caller (`cluster.protocol.access_token`, `node.http.callers`).
+2. The request waits for a slot in its user's window (`cluster.budgets.fair_share`). A native request waits
+   in its connection (`cluster.budgets.request_inbox`), and an HTTP request in its task (`UserAdmission`).
+3. `Admission.submit` authorizes it, applies the user's rate limits and submits it. It redacts the response,
+   and audits the outcome of a deletion.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+from allsource.cluster.budgets.fair_share import FairShares, UserWindow
+from allsource.cluster.protocol.requests import AppendRequest, Request, Result
+from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.auditing import auditing
+from allsource.node.admission.authorization import refusal
+from allsource.node.admission.redaction import Reply, redacting
+from allsource.node.admission.users import User
+from allsource.node.observe.audit import Audit
+from allsource.node.requests.context import Source
+from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded, Rejected
+
+
+class Service(Protocol):
+    """What a port needs from the node."""
+
+    def submit(
+        self,
+        request: Request,
+        *,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Reply,
+        source: Source | None = None,
+        user: str = "",
+    ) -> None:
+        """Call `reply` exactly once, within `timeout_ms`, possibly before returning (`Service.submit`)."""
+
+
+class Admission:
+    """The users' windows and accounts on this node. `now_us` is a monotonic clock. `refused` is called for
+    each rejected request. The defaults limit no one."""
+
+    def __init__(
+        self,
+        shares: FairShares | None = None,
+        accounts: Accounts | None = None,
+        now_us: Callable[[], int] = int,
+        refused: Callable[[AllsourceError], None] = lambda error: None,
+        audit: Audit | None = None,
+    ) -> None:
+        self.accounts = accounts or Accounts(lambda name: None, now_us, lambda limit: None)
+        self.refused = refused
+        self.audit = audit
+        self._shares = shares or FairShares(now_us, now_us)
+        self._now_us = now_us
+        self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
+
+    def check(self, user: User, request: Request) -> None:
+        """Raise `AccessDenied` unless the user may make this request."""
+        if (error := refusal(user, request)) is not None:
+            self.refused(error)
+            raise error
+
+    def submit(
+        self,
+        service: Service,
+        user: User,
+        origin: str,
+        request: Request,
+        timeout_ms: int,
+        reply: Reply,
+        source: Source | None,
+    ) -> None:
+        """Submit a client's request, or reject it. Either way, `reply` is called exactly once."""
+        name = "" if user.has_key else user.name
+        reply = self.audited(user, origin, request, reply)
+        if not user.has_key:
+            try:
+                if (denied := refusal(user, request)) is not None:
+                    raise denied
+                reply = self.accounts.admit(name, request, redacting(user, request, reply))
+            except AllsourceError as error:
+                self.refused(error)
+                reply(error)
+                return
+        try:
+            service.submit(
+                request, timeout_ms=timeout_ms, forwarded=False, reply=reply, source=source, user=name
+            )
+        except Exception:  # the port responds, but a deletion may have taken effect
+            self.audited(user, origin, request, lambda _: None)(OutcomeUnknown("an internal error"))
+            raise
+
+    def audited(self, user: User, origin: str, request: Request, reply: Reply) -> Reply:
+        """Wrap `reply` to audit the outcome, if the request is a deletion."""
+        if self.audit is None or not isinstance(request, AppendRequest):
+            return reply
+        return auditing(self.audit, user.name, origin, request, reply)
+
+    def queue_of(self, user: User) -> _Queue:
+        """Where the user's HTTP requests wait."""
+        name = "" if user.has_key else user.name
+        queue = self._queues.get(name)
+        if queue is None:
+            queue = self._queues[name] = _Queue(self._shares.of(name), self._now_us)
+        return queue
+
+
+class UserAdmission:
+    """Submits the requests of one caller that waits in a task."""
+
+    def __init__(self, admission: Admission, service: Service, user: User, origin: str = "") -> None:
+        self._admission = admission
+        self._service = service
+        self._user = user
+        self._origin = origin
+        self._queue = admission.queue_of(user)
+
+    def allows(self, request: Request) -> bool:
+        """Whether the user may make this request."""
+        return refusal(self._user, request) is None
+
+    async def submit(
+        self,
+        request: Request,
+        timeout_ms: int,
+        reply: Reply,
+        source: Source | None = None,
+        check_again: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Wait for a slot, and then `Admission.submit`. A request that will be denied does not wait.
+        `check_again` raises `Rejected` if the caller's credential was revoked in the meantime."""
+        admission, user, origin = self._admission, self._user, self._origin
+        try:
+            if self.allows(request):
+                timeout_ms = await self._queue.turn(request, timeout_ms)
+                reply = self._releasing(reply)
+                check_again()
+        except (Overloaded, Rejected) as error:
+            if isinstance(error, Overloaded):
+                admission.refused(error)
+            admission.audited(user, origin, request, reply)(error)
+        else:
+            admission.submit(self._service, user, origin, request, timeout_ms, reply, source)
+
+    def release_slots(self, more: int) -> None:
+        """Release `more` slots, as for requests that start a long poll. A negative number takes slots
+        again."""
+        self._queue.share.ended(more)
+
+    def _releasing(self, reply: Reply) -> Reply:
+        def answered(outcome: Result | AllsourceError) -> None:
+            self.release_slots(1)
+            reply(outcome)
+
+        return answered
+
+
+class _Queue:
+    """One user's HTTP requests that wait for a slot, first come first served (`fair_share.Waiter`).
+
+    A freed slot is handed directly to the first waiter, so a newer request cannot take it.
+    """
+
+    def __init__(self, share: UserWindow, now_us: Callable[[], int]) -> None:
+        self.share = share
+        self._now_us = now_us
+        self._turns: deque[tuple[Request, asyncio.Future[None]]] = deque()
+
+    async def turn(self, request: Request, timeout_ms: int) -> int:
+        """Wait for a slot, and return the request's remaining time in milliseconds."""
+        begun_us = self._now_us()
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._turns.append((request, turn))
+        self.go_on()
+        if turn.done():
+            return timeout_ms
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await turn
+        except BaseException as error:
+            if not turn.cancelled():  # it was given a slot at the same moment
+                self.share.ended(1)
+            if isinstance(error, TimeoutError):
+                raise Overloaded(
+                    "the request timed out while waiting for an in-flight slot; nothing was done, retry "
+                    "later"
+                ) from None
+            raise
+        return max(1, timeout_ms - (self._now_us() - begun_us) // 1000)
+
+    def go_on(self) -> None:
+        """Start as many waiting requests as there are free slots."""
+        while self._turns:
+            request, turn = self._turns[0]
+            if not turn.done():  # else it has timed out or was cancelled
+                if self.share.room(self, self._now_us(), request) <= 0:
+                    return
+                self.share.in_flight += 1
+                turn.set_result(None)
+            self._turns.popleft()
+        self.share.forget(self)
