@@ -7,7 +7,7 @@ column that fails such a check is examined row by row, to convert its values or 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, compress, islice, repeat
@@ -294,10 +294,16 @@ def _ids(first: object, given: object, count: int) -> tuple[bytes, ...]:
 def _column(name: str, given: Any, count: int | None = None) -> tuple[Any, ...]:
     """Copy a column. `count` is the length of `data`, which bounds an endless iterator."""
     if type(given) is not list and type(given) is not tuple:
-        if isinstance(given, str | _Bytes | Mapping | Set) or not isinstance(given, Iterable):
-            raise InvalidRequest(f"{name} must be a list with a value for each event, not {shown(given)}")
-        if to_list := getattr(given, "to_pylist", None) or getattr(given, "tolist", None):
+        to_list = getattr(given, "to_pylist", None) or getattr(given, "tolist", None)
+        if to_list is not None and not isinstance(given, memoryview):
             return _column(name, to_list(), count)  # iterating would give the library's own scalars
+        # A mapping or a data frame would give its keys.
+        if (
+            isinstance(given, str | _Bytes | Set)
+            or hasattr(given, "keys")
+            or not isinstance(given, Iterable)
+        ):
+            raise InvalidRequest(f"{name} must be a list with a value for each event, not {shown(given)}")
         if count is not None:
             given = islice(given, count + 1)
     column = tuple(given)

@@ -14,6 +14,7 @@ import pytest
 
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.errors import (
     EventIdConflict,
     InvalidRequest,
@@ -74,6 +75,12 @@ class RepositoryContract(
         assert [(e.id, e.type, e.data, e.metadata, e.encoding) for e in found] == [
             (e.id, e.type, e.data, e.metadata, e.encoding) for e in sent
         ]
+
+    async def test_a_batch_is_stored_once(self, events: EventStreamRepository) -> None:
+        batch = EventBatch("Counted", [b"%d" % number for number in range(300)], b"\xff")
+        first = await events.append_to_stream("order-1", batch, "no_stream")
+        assert await events.append("order-1", batch, "no_stream") == first._replace(duplicate=True)
+        assert [NewEvent.again(event) for event in await events.read_stream("order-1")] == list(batch)
 
     async def test_reading_in_pages_and_both_directions(self, events: EventStreamRepository) -> None:
         for count in (1, 3, 2, 7, 1):

@@ -50,6 +50,7 @@ def test_columns_can_have_many_forms(types, data) -> None:
 def test_json_takes_values() -> None:
     batch = EventBatch.json("A", [{"a": "é"}, None], [None, {"by": 1}])
     assert (batch.data, batch.metadata) == (('{"a":"é"}'.encode(), b"null"), (b"", b'{"by":1}'))
+    assert EventBatch.json("A", pa.table({"a": [1, 2]})).data == (b'{"a":1}', b'{"a":2}')
     with pytest.raises(InvalidRequest, match=r"data\[1\]"):
         EventBatch.json("A", [1, float("nan")])
 
@@ -91,6 +92,7 @@ def test_data_is_validated_as_by_new_event(text) -> None:
         ({"types": {"A", "B"}}, "types"),
         ({"types": None}, "types"),
         ({"data": b"12"}, "data must be a list"),
+        ({"data": memoryview(b"12")}, "data must be a list"),
         ({"data": [b"1", "2"]}, r"data\[1\]"),
         ({"data": [b"1", 2]}, r"data\[1\]"),
         ({"data": pa.array([b"1", None])}, r"data\[1\]"),
