@@ -384,10 +384,16 @@ async def test_a_benchmark_prints_every_figure(clusters: Clusters) -> None:
         allsource,
         *("bench", "--config", clusters.config(3), "--seconds", "2", "--json"),
         *("--workload", "1-writer", "--workload", "64-writers", "--workload", "read-64"),
+        *("--workload", "event-batches"),
     )
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
-    assert [one["workload"] for one in found["results"]] == ["1-writer", "64-writers", "read-64"]
+    assert [one["workload"] for one in found["results"]] == [
+        "1-writer",
+        "64-writers",
+        "read-64",
+        "event-batches",
+    ]
     for one in found["results"]:
         assert one["per_second"] > 0
         assert 0 < one["p50_ms"] <= one["p99_ms"] <= one["max_ms"]

@@ -14,6 +14,7 @@ from random import Random
 from typing import Any
 from uuid import UUID
 
+from allsource.storage.model.batches import EventBatch
 from allsource.storage.model.events import NewEvent
 
 BODIES = 8192
@@ -114,6 +115,8 @@ class Events:
             (kind, json.dumps(_SHAPES[kind](random), separators=(",", ":"), ensure_ascii=False).encode())
             for kind in (random.choice(kinds) for _ in range(bodies))
         ]
+        self._kinds = [kind for kind, _ in self._bodies]
+        self._data = [data for _, data in self._bodies]
         self._at = 0
 
     @property
@@ -123,7 +126,7 @@ class Events:
 
     def next(self) -> NewEvent:
         """A new event."""
-        at = self._at
+        at = self._at  # as in `body`, whose call would add to the time of each event
         self._at = at + 1 if at + 1 < len(self._bodies) else 0
         kind, data = self._bodies[at]
         return NewEvent(kind, data)
@@ -131,3 +134,24 @@ class Events:
     def some(self, count: int) -> list[NewEvent]:
         """The next `count` events."""
         return [self.next() for _ in range(count)]
+
+    def body(self) -> tuple[str, bytes]:
+        """The type and data of the next event."""
+        at = self._at
+        self._at = (at + 1) % len(self._bodies)
+        return self._bodies[at]
+
+    def columns(self, count: int) -> tuple[list[str], list[bytes]]:
+        """The types and the data of the next `count` events."""
+        kinds: list[str] = []
+        data: list[bytes] = []
+        while len(data) < count:
+            end = min(self._at + count - len(data), len(self._data))
+            kinds += self._kinds[self._at : end]
+            data += self._data[self._at : end]
+            self._at = end % len(self._data)
+        return kinds, data
+
+    def batch(self, count: int) -> EventBatch:
+        """The next `count` events, as a batch."""
+        return EventBatch(*self.columns(count))

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.measure import Meter, Operation, WorkloadResult, closed_loop
 from allsource.cli.control.cluster import ClusterProcess, Node
-from allsource.client import Client
+from allsource.client import Client, NewEvent
 from allsource.client.arguments import Consistency
 
 _EXACT_STREAMS = 5000
@@ -117,29 +117,36 @@ async def in_flight_1024(bench: Bench) -> WorkloadResult:
     return await _append(bench, "1024-in-flight", 1024)
 
 
-async def _batches(bench: Bench, size: int) -> WorkloadResult:
+async def _batches(
+    bench: Bench, name: str, size: int, make: Callable[[int], Sequence[NewEvent]]
+) -> WorkloadResult:
     turn = 0
 
     async def one(worker: int) -> int:
         nonlocal turn
         turn += 1
-        stream = f"bench-{bench.run}-batch-{size}-{turn % _BATCH_STREAMS}"
-        await bench.client.append(stream, bench.events.some(size))
+        stream = f"bench-{bench.run}-{name}-{turn % _BATCH_STREAMS}"
+        await bench.client.append(stream, make(size))
         return size
 
-    measured = await bench.loop(f"batches-of-{size}", "event", 8, one)
+    measured = await bench.loop(name, "event", 8, one)
     bench.written += measured.units
     return measured
 
 
 async def batches(bench: Bench) -> WorkloadResult:
     """Appends of 1000 events, 8 in flight; counted in events."""
-    return await _batches(bench, _BATCH)
+    return await _batches(bench, "batches-of-1000", _BATCH, bench.events.some)
 
 
 async def small_batches(bench: Bench) -> WorkloadResult:
     """Appends of 100 events, 8 in flight; counted in events."""
-    return await _batches(bench, _SMALL_BATCH)
+    return await _batches(bench, "batches-of-100", _SMALL_BATCH, bench.events.some)
+
+
+async def event_batches(bench: Bench) -> WorkloadResult:
+    """Appends of an EventBatch of 1000 events, 8 in flight; counted in events."""
+    return await _batches(bench, "event-batches", _BATCH, bench.events.batch)
 
 
 async def _read(
@@ -285,6 +292,7 @@ WORKLOADS: dict[str, Callable[[Bench], Awaitable[WorkloadResult]]] = {
     "read-64-local": read_64_local,
     "read-64-singles": read_64_singles,
     "scan": scan,
+    "event-batches": event_batches,
     "kill-owner": kill,
 }
-"""In execution order: reads come after writes."""
+"""In execution order: reads come after writes, except for `event-batches`, which would prolong the scan."""
