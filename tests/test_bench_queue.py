@@ -1,4 +1,4 @@
-"""scripts/bench_queue.py runs quickly and prints the expected output. The figures are not checked."""
+"""`scripts/bench.py queue` runs quickly and prints the expected output. The figures are not checked."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-SCRIPT = Path(__file__).resolve().parent.parent / "scripts" / "bench_queue.py"
+SCRIPT = Path(__file__).resolve().parent.parent / "scripts" / "bench.py"
 
 
 def bench(*arguments: str) -> str:
     done = subprocess.run(
-        [sys.executable, SCRIPT, "--seconds", "0.2", *arguments],
+        [sys.executable, SCRIPT, "queue", "--seconds", "0.2", *arguments],
         capture_output=True,
         text=True,
         check=False,

@@ -11,7 +11,7 @@ the item and then returns the permit. So
 
 because between the two steps of either operation there is one permit too few, never one too many. A plain
 length check before the append would let two threads pass together. The permits cost two more deque
-operations per item, about 30 ns (`scripts/bench_queue.py`).
+operations per item, about 30 ns (`scripts/bench.py queue`).
 
 Free-threaded Python: `deque` is documented as thread-safe for appends and pops at both ends, and since 3.13
 it locks itself where there is no GIL. This code needs only single operations to be atomic. A partly visible

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Measures how one user's flood of requests affects the latency of a light user.
-
-    scripts/bench_fairness.py [--rounds N] [--seconds S] [--cpu] [--http] [--config FILE] [--only KIND ...]
 
 It starts a temporary cluster with two users. The light user appends an event and reads it back, one request
 at a time. The other user runs one kind of flood in a separate process:
@@ -30,11 +27,9 @@ the interference, because the nodes also serve others while a request waits for 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import os
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -44,23 +39,19 @@ from statistics import median
 from typing import Any, NamedTuple
 
 import aiohttp
-import yaml
 
 from allsource.cli.bench.events import Events, fill
-from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import Scratch
-from allsource.cli.loop import run_loop
 from allsource.cli.numbers import percentile, show_ms
 from allsource.cli.output import echo_table, note
 from allsource.cli.web import web_of
 from allsource.client import AllsourceError, Client
-from allsource.cluster.protocol.access_token import AccessToken
 from allsource.storage.model.events import NewEvent
+from scripts.benchmarks.shared import ONE_NODE, add_users, child, running, until_stopped
 
-ONE_NODE = Path(__file__).resolve().parent.parent / "config" / "one-node.yaml"
 STORED = 100_000
 STREAMS = 500
-UNDER_WAY = 4096
+IN_FLIGHT = 4096
 CONNECTIONS = 100
 WARM_UP_S = 1.0
 _PROCESS_CLOCK = 2
@@ -75,16 +66,16 @@ class Flood:
     def __init__(self, clients: Sequence[Client]) -> None:
         self._clients = clients
         self._events = Events()
-        self.answers = 0
+        self.responses = 0
 
-    async def _for_ever(self, workers: int, operation: Callable[[int], Awaitable[object]]) -> None:
+    async def _repeat(self, workers: int, operation: Callable[[int], Awaitable[object]]) -> None:
         """Each worker repeats the operation. A flood expects rejections."""
 
         async def work(worker: int) -> None:
             while True:
                 try:
                     await operation(worker)
-                    self.answers += 1
+                    self.responses += 1
                 except AllsourceError:
                     await asyncio.sleep(0.01)
 
@@ -92,42 +83,42 @@ class Flood:
 
     async def appends(self) -> None:
         client, events = self._clients[0], self._events
-        await self._for_ever(UNDER_WAY, lambda n: client.append(f"flood-{n % STREAMS}", events.next()))
+        await self._repeat(IN_FLIGHT, lambda n: client.append(f"flood-{n % STREAMS}", events.next()))
 
     async def batches(self) -> None:
         client, events = self._clients[0], self._events
-        await self._for_ever(32, lambda n: client.append(f"flood-{n}", events.some(500)))
+        await self._repeat(32, lambda n: client.append(f"flood-{n}", events.some(500)))
 
     async def reads(self) -> None:
-        await self._for_ever(64, lambda n: self._clients[0].read_partition(n % 32, limit=1000))
+        await self._repeat(64, lambda n: self._clients[0].read_partition(n % 32, limit=1000))
 
     async def subscriptions(self) -> None:
         async def follow(worker: int) -> None:
             seen = 0
             async with self._clients[0].subscribe() as subscription:
                 async for batch in subscription.batches():
-                    self.answers += 1
+                    self.responses += 1
                     seen += len(batch.events)
                     if seen >= STORED:
                         return
 
-        await self._for_ever(100, follow)
+        await self._repeat(100, follow)
 
     async def connections(self) -> None:
         async def both(worker: int) -> None:
             client, stream = self._clients[worker % len(self._clients)], f"flood-{worker % STREAMS}"
             await client.append(stream, self._events.next())
-            self.answers += 1
+            self.responses += 1
             await client.read_stream(stream, limit=10)
 
-        await self._for_ever(16 * CONNECTIONS, both)
+        await self._repeat(16 * CONNECTIONS, both)
 
 
 KINDS = ("appends", "batches", "reads", "subscriptions", "connections")
 
 
-async def flood(kind: str, addresses: list[str], secret: str) -> None:
-    """Send as many requests of this kind as possible until standard input closes, then print the count.
+async def flood(kind: str, addresses: list[str], secret: str) -> float:
+    """Send as many requests of this kind as possible until stopped. Returns the responses per second.
 
     A real flood comes from another machine, so this process yields the CPU to the nodes and the light
     user.
@@ -138,13 +129,11 @@ async def flood(kind: str, addresses: list[str], secret: str) -> None:
         for _ in range(CONNECTIONS if kind == "connections" else 1)
     ]
     await asyncio.gather(*[client.__aenter__() for client in clients])
-    print("ready", flush=True)
     begun, doing = time.perf_counter(), Flood(clients)
     flooding = asyncio.create_task(getattr(doing, kind)())
-    await asyncio.to_thread(sys.stdin.read)
-    print(f"{doing.answers / (time.perf_counter() - begun):,.0f}", flush=True)
+    await until_stopped()
     flooding.cancel()
-    os._exit(0)  # thousands of calls are in flight, and nothing waits for them
+    return doing.responses / (time.perf_counter() - begun)
 
 
 # -- the light user
@@ -198,7 +187,7 @@ async def light_user(client: Client | OverHttp, seconds: float, clock: Clock) ->
     events, found = Events(2), Latencies([], [])
     begin = time.perf_counter() + WARM_UP_S
     for number in count():
-        stream = f"modest-{number % 50}"
+        stream = f"light-{number % 50}"
         started = clock()
         await client.append(stream, events.next())
         appended = clock()
@@ -212,31 +201,6 @@ async def light_user(client: Client | OverHttp, seconds: float, clock: Clock) ->
             return found
         await asyncio.sleep(0.002)
     raise AssertionError
-
-
-async def beside(
-    kind: str, client: Client | OverHttp, addresses: list[str], token: str, seconds: float, clock: Clock
-) -> Latencies:
-    """Measure the light user during a flood."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, __file__, "--flood", kind, *addresses),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-    )
-    assert process.stdin is not None
-    assert process.stdout is not None
-    try:
-        process.stdin.write(f"{token}\n".encode())
-        await process.stdout.readline()
-        found = await light_user(client, seconds, clock)
-        process.stdin.close()
-        answers = (await process.stdout.readline()).decode().strip()
-        note(f"  {answers} answers a second for the flood")
-        return found
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
 
 
 def put_first(thread: int) -> None:
@@ -257,7 +221,7 @@ class Cores:
             except OSError as error:
                 note(f"only root may put the light user first, so it may wait for a core ({error})")
 
-    def deal_out(self) -> None:
+    def assign(self) -> None:
         """Call before each round, because a new thread inherits the affinity of its creator."""
         if not self._others:
             return
@@ -268,25 +232,6 @@ class Cores:
                     os.sched_setaffinity(thread, {self._first} if thread == pid else self._others)
                     if thread != pid and "rocksdb" not in Path(f"/proc/{thread}/comm").read_text():
                         put_first(thread)
-
-
-def with_users(config: Path) -> dict[str, str]:
-    """Add two users to the cluster, and return their tokens."""
-    tokens = {name: AccessToken(name, os.urandom(32)) for name in ("modest", "greedy")}
-    users = [
-        {
-            "name": name,
-            "tokens": [f"sha256:{token.digest}"],
-            "grants": [{"roles": ["read", "append"]}],
-        }
-        for name, token in tokens.items()
-    ]
-    path = config.parent / "users.yaml"
-    path.touch(mode=0o600)
-    path.write_text(yaml.safe_dump(users))
-    settings = yaml.safe_load(config.read_text())
-    config.write_text(yaml.safe_dump({**settings, "auth": {"users_file": str(path)}}, sort_keys=False))
-    return {name: token.text for name, token in tokens.items()}
 
 
 def rows_of(kind: str, alone: list[Latencies], flooded: list[Latencies]) -> list[tuple[str, ...]]:
@@ -304,72 +249,37 @@ def rows_of(kind: str, alone: list[Latencies], flooded: list[Latencies]) -> list
     return rows
 
 
-async def measure(
-    cluster: ClusterProcess,
-    tokens: dict[str, str],
-    kinds: Sequence[str],
-    rounds: int,
-    seconds: float,
-    cpu: bool,
-    http: bool,
-) -> list[tuple[str, ...]]:
-    """Run all rounds, and return the table rows."""
-    pids = [node.pid for node in cluster.nodes.values()]
-    clock, rows = Clock(pids if cpu else ()), []
-    web = web_of(cluster.settings).with_credential(tokens["modest"])
-    cores = Cores(pids)
-    async with (
-        Client(cluster.addresses, secret=tokens["modest"], timeout_s=60) as native,
-        web.session() as session,
-    ):
-        await fill(native.append, STORED)
-        client = OverHttp(cluster.url(cluster.ids[0], "/v1/streams"), session) if http else native
-
-        async def round_alone() -> Latencies:
-            cores.deal_out()
-            return await light_user(client, seconds, clock)
-
-        async def round_of(kind: str) -> Latencies:
-            cores.deal_out()
-            found = await beside(kind, client, cluster.addresses, tokens["greedy"], seconds, clock)
-            await asyncio.sleep(1)  # let the nodes work off the flood's backlog
-            return found
-
-        for kind in kinds:
-            note(kind)
-            alone, flooded = [await round_alone()], []
-            for _ in range(rounds):
-                flooded.append(await round_of(kind))
-                alone.append(await round_alone())
-            rows += rows_of(kind, alone, flooded)
-    return rows
-
-
-async def main(
-    config: Path, kinds: Sequence[str], rounds: int, seconds: float, cpu: bool, http: bool
+async def run(
+    rounds: int = 5,
+    seconds: float = 4.0,
+    config: Path = ONE_NODE,
+    cpu: bool = False,
+    http: bool = False,
+    only: Sequence[str] = KINDS,
 ) -> None:
     with Scratch(config, "fairness") as scratch:
-        tokens = with_users(scratch.config)
-        async with ClusterProcess(scratch.config) as cluster:
-            await cluster.start_all()
-            rows = await measure(cluster, tokens, kinds, rounds, seconds, cpu, http)
-            await cluster.stop()
+        light, greedy = add_users(scratch.config, "light", "greedy")
+        async with (
+            running(scratch.config, light) as (cluster, native),
+            web_of(cluster.settings).with_credential(light).session() as session,
+        ):
+            pids = [node.pid for node in cluster.nodes.values()]
+            clock, cores, rows = Clock(pids if cpu else ()), Cores(pids), []
+            await fill(native.append, STORED)
+            client = OverHttp(cluster.url(cluster.ids[0], "/v1/streams"), session) if http else native
+
+            async def one_round() -> Latencies:
+                cores.assign()
+                return await light_user(client, seconds, clock)
+
+            for kind in only:
+                alone, flooded = [await one_round()], []
+                for _ in range(rounds):
+                    async with child(flood, kind, cluster.addresses, greedy) as stop:
+                        flooded.append(await one_round())
+                        note(f"{kind}: {await stop():,.0f} responses a second for the flood")
+                    await asyncio.sleep(1)  # let the nodes work off the flood's backlog
+                    alone.append(await one_round())
+                rows += rows_of(kind, alone, flooded)
     head = ("p50 alone", "beside", "ratio", "p99 alone", "beside", "ratio")
-    echo_table("", ("flood of", "modest", *head), rows)
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=4.0)
-    parser.add_argument("--config", type=Path, default=ONE_NODE)
-    parser.add_argument("--cpu", action="store_true", help="print node CPU time instead of latencies")
-    parser.add_argument("--http", action="store_true", help="the light user calls one node over HTTP")
-    parser.add_argument("--only", nargs="+", choices=KINDS, default=KINDS)
-    parser.add_argument("--flood", choices=KINDS, help=argparse.SUPPRESS)
-    parser.add_argument("addresses", nargs="*", help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    if given.flood:
-        run_loop(flood(given.flood, given.addresses, sys.stdin.readline().strip()))
-    else:
-        run_loop(main(given.config, given.only, given.rounds, given.seconds, given.cpu, given.http))
+    echo_table("", ("flood of", "light user's", *head), rows)

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Measures append latency while two nodes join three that hold a million events.
-
-    scripts/bench_joining.py [--rounds N] [--events N] [--config FILE] [--pause S]
 
 64 writers append single events to a temporary cluster like config/three-nodes.yaml. For comparison, one
 node is first killed and restarted. It prints the append latency of each phase in milliseconds, as medians
@@ -14,7 +11,6 @@ polls it.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import sys
 import time
@@ -28,13 +24,12 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.control.scratch import Scratch
-from allsource.cli.loop import run_loop
 from allsource.cli.members.screen import POLL_INTERVAL_S
 from allsource.cli.numbers import percentile, show_ms
 from allsource.cli.output import echo_table, note
 from allsource.client import Client
+from scripts.benchmarks.shared import THREE_NODES
 
-THREE_NODES = Path(__file__).resolve().parent.parent / "config" / "three-nodes.yaml"
 NEWCOMERS = ("n4", "n5")
 WRITERS = 64
 STREAMS = 50
@@ -77,19 +72,10 @@ def with_newcomers(founders: Path) -> Path:
 
 async def apply(file: Path) -> None:
     """`allsource cluster apply`."""
-    command = (
-        sys.executable,
-        "-m",
-        "allsource.cli",
-        "cluster",
-        "apply",
-        str(file),
-        "--yes",
-        "--no-wait",
-    )
+    command = (sys.executable, "-m", "allsource.cli", "cluster", "apply", str(file), "--yes", "--no-wait")
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.DEVNULL)
     if await process.wait():
-        raise SystemExit("the nodes were not let in")
+        raise SystemExit("`allsource cluster apply` failed")
 
 
 async def one_round(config: Path, events: int, pause_s: float) -> Waits:
@@ -135,10 +121,12 @@ async def one_round(config: Path, events: int, pause_s: float) -> Waits:
     return waits
 
 
-async def main(config: Path, rounds: int, events: int, pause_s: float) -> None:
+async def run(
+    rounds: int = 3, events: int = 1_000_000, config: Path = THREE_NODES, pause: float = 0.0
+) -> None:
     found = []
     for number in range(1, rounds + 1):
-        found.append(await one_round(config, events, pause_s))
+        found.append(await one_round(config, events, pause))
         note(f"round {number}: longest wait {show_ms(max(found[-1].of['partitions move']))} ms")
     rows = []
     for phase in PHASES:
@@ -146,15 +134,3 @@ async def main(config: Path, rounds: int, events: int, pause_s: float) -> None:
         shown = [median([percentile(one, percent) for one in every]) for percent in (50, 99, 100)]
         rows.append((phase, f"{median(map(len, every)):,.0f}", *map(show_ms, shown)))
     echo_table("", ("while", "appends", "p50", "p99", "longest"), rows)
-
-
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--events", type=int, default=1_000_000)
-    parser.add_argument("--config", type=Path, default=THREE_NODES, help="a config file with three nodes")
-    parser.add_argument("--pause", type=float, default=0.0, metavar="S")
-    given = parser.parse_args()
-    run_loop(main(given.config, given.rounds, given.events, given.pause))

@@ -1,22 +1,17 @@
-#!/usr/bin/env python3
 """Measures the ingest queue and the metrics in nanoseconds per call, beside the standard library.
 
-    scripts/bench_queue.py [--seconds N] [--json]
-
-Run it on an idle machine. The candidates alternate in each of several rounds, so noise affects all of them.
-A figure is the median over the rounds, and a ratio is the median of the rounds' ratios. Times are per
+`--seconds` is the total time. The candidates alternate in each of several rounds, so noise affects all of
+them. A figure is the median over the rounds, and a ratio is the median of the rounds' ratios. Times are per
 operation over all threads together, excluding loop overhead. The thread switch interval is that of a node.
 
 Two candidates are lower bounds. `two empty calls` is the cost of calling two empty functions: no push and
 pop written in Python can be faster. `deque in a class` is a queue with two methods and no checks. They show
 which of the original's figures (10-20 ns per push, 10 ns per record) Python can reach. Its third figure, a
-read below 1 us, depends on RocksDB, and `bench_storage.py` measures it.
+read below 1 us, depends on RocksDB, and `scripts/bench.py storage` measures it.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import platform
 import queue
 import sys
@@ -29,6 +24,7 @@ from itertools import repeat
 from statistics import median
 from typing import Any
 
+from allsource.cli.output import echo_json
 from allsource.node.daemon import SWITCH_INTERVAL_S
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
@@ -239,33 +235,23 @@ def show(title: str, figures: list[Figure]) -> None:
         print(f"{name:32}{''.join(cells)}")
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=40, help="approximate total time (default 40)")
-    parser.add_argument("--json", action="store_true", help="print the results as JSON")
-    chosen = parser.parse_args()
+async def run(seconds: float = 40.0, json: bool = False) -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     tables = {
-        "push + pop": measure(queue_candidates(), chosen.seconds * 0.5),
-        "drain, an event": measure_drain(chosen.seconds * 0.05),
-        "record": measure(metrics_candidates(), chosen.seconds * 0.45),
+        "push + pop": measure(queue_candidates(), seconds * 0.5),
+        "drain, an event": measure_drain(seconds * 0.05),
+        "record": measure(metrics_candidates(), seconds * 0.45),
     }
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
     python = (
         f"{platform.python_implementation()} {platform.python_version()}{'' if has_gil else ', no GIL'}"
     )
-    if chosen.json:
+    if json:
         report: dict[str, Any] = {"python": python, "verdicts": verdicts(tables)}
         report["tables"] = {title: [asdict(f) for f in figures] for title, figures in tables.items()}
-        json.dump(report, sys.stdout)
-        print()
+        echo_json(report)
     else:
         print(python)
         for title, figures in tables.items():
             show(title, figures)
         print("\n" + "\n".join(verdicts(tables)))
-    return 0
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

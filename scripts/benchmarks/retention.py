@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Measures a temporary RocksDB cluster under retention, in about three minutes.
-
-    scripts/bench_retention.py [--only level|cost] [--nodes N] [--age S] [--turnovers N] [--rate N] ...
 
 level  Appends incompressible events at a steady rate under `max_age`. After each turnover, it prints the
        live data, and the disk use and memory of the largest node. After the second and the last turnover,
@@ -11,26 +8,30 @@ cost   Writers append as fast as they can, in alternating rounds: without a poli
 
 Deleted data stays on disk for some seconds, whatever `max_age` is, so a short `--age` overstates the ratio
 of disk use to live data. The write buffer is small, because the write-ahead log grows to twice its size.
+
+`--size` is the bytes in an event, and `--buffer` the write buffer in MiB. For level, `--age` is `max_age`
+in seconds and `--rate` the events per second. For cost, `--rounds` counts pairs of rounds of `--seconds`
+each.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import os
 import secrets
 import tempfile
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from statistics import median
+from types import SimpleNamespace
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
-from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_table, note, say
 from allsource.client import Client, NewEvent, RetentionPolicy
 from allsource.storage.model.events import BINARY
+from scripts.benchmarks.shared import resident_bytes, running
 
 PREFIX = "metrics-"
 STREAMS = 128
@@ -41,7 +42,7 @@ MIB = 1 << 20
 
 
 @asynccontextmanager
-async def running(options: argparse.Namespace) -> AsyncIterator[tuple[ClusterProcess, Client]]:
+async def new_cluster(options: SimpleNamespace) -> AsyncIterator[tuple[ClusterProcess, Client]]:
     """A new cluster, and a client of it."""
     with tempfile.TemporaryDirectory(prefix="allsource-retention-") as directory:
         config = write_config(
@@ -54,11 +55,8 @@ async def running(options: argparse.Namespace) -> AsyncIterator[tuple[ClusterPro
             storage={"backend": "rocksdb", "write_buffer_bytes": f"{options.buffer}MiB"},
             scavenge={"deduplication_window": f"{options.age * 250}ms"},
         )
-        async with ClusterProcess(config) as cluster:
-            await cluster.start_all()
-            secret = cluster.settings.client_secret
-            async with Client(cluster.addresses, secret=secret, timeout_s=60) as client:
-                yield cluster, client
+        async with running(config) as started:
+            yield started
 
 
 def events(count: int, size: int) -> list[NewEvent]:
@@ -73,12 +71,7 @@ def disk_bytes(directory: Path, pattern: str = "*") -> int:
     return size
 
 
-def memory_bytes(pid: int) -> int:
-    """Resident memory (Linux)."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-async def write_steadily(client: Client, options: argparse.Namespace, writer: int) -> None:
+async def write_steadily(client: Client, options: SimpleNamespace, writer: int) -> None:
     interval_s = BATCH * STREAMS / options.rate
     due = time.monotonic() + interval_s * writer / STREAMS
     while True:
@@ -93,10 +86,10 @@ async def restart_s(cluster: ClusterProcess, node: str) -> float:
     return await cluster.until(lambda: cluster.is_ready(node), f"{node} to be ready")
 
 
-async def level(options: argparse.Namespace) -> None:
+async def level(options: SimpleNamespace) -> None:
     """Disk use, memory and restart time over the turnovers."""
     rows, ratios = [], []
-    async with running(options) as (cluster, client), asyncio.TaskGroup() as group:
+    async with new_cluster(options) as (cluster, client), asyncio.TaskGroup() as group:
         await client.set_retention([RetentionPolicy(PREFIX, max_age=f"{options.age}s")])
         writers = [group.create_task(write_steadily(client, options, one)) for one in range(STREAMS)]
         for turnover in range(1, options.turnovers + 1):
@@ -111,7 +104,7 @@ async def level(options: argparse.Namespace) -> None:
             log = disk_bytes(cluster.settings.node(node).data_dir, "*.log")
             report = await cluster.get(node, "/v1/scavenge")
             pending = str(report[1]["pending_deletions"]) if report else "-"
-            memory = max(memory_bytes(one.pid) for one in cluster.nodes.values())
+            memory = max(resident_bytes(cluster))
             restarts = turnover in (2, options.turnovers)
             restart = f"{await restart_s(cluster, node):.2f}" if restarts else "-"
             ratios.append(peak / max(1, live))
@@ -127,7 +120,7 @@ async def level(options: argparse.Namespace) -> None:
     say(f"highest disk use in the second half: {max(ratios[len(ratios) // 2 :]):.2f} times the live data")
 
 
-async def append_rate(client: Client, options: argparse.Namespace) -> float:
+async def append_rate(client: Client, options: SimpleNamespace) -> float:
     """Appends per second of writers that never pause."""
     began = time.monotonic()
 
@@ -141,10 +134,10 @@ async def append_rate(client: Client, options: argparse.Namespace) -> float:
     return sum(await asyncio.gather(*map(write, range(WRITERS)))) / (time.monotonic() - began)
 
 
-async def cost(options: argparse.Namespace) -> None:
+async def cost(options: SimpleNamespace) -> None:
     """The writers' rate with and without scavenging."""
     rows, shares = [], []
-    async with running(options) as (cluster, client):
+    async with new_cluster(options) as (cluster, client):
 
         async def reports() -> list[dict[str, int | str]]:
             return [found[1] for node in cluster.ids if (found := await cluster.get(node, "/v1/scavenge"))]
@@ -178,27 +171,18 @@ async def cost(options: argparse.Namespace) -> None:
     say(f"median cost: {median(shares):.1%} of the writers' rate")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--only", choices=("level", "cost"))
-    for name, default, about in (
-        ("nodes", 1, "nodes in the cluster"),
-        ("size", 1024, "bytes in an event"),
-        ("buffer", 8, "storage.write_buffer_bytes in MiB"),
-        ("age", 12, "level: max_age in seconds"),
-        ("turnovers", 10, "level: how many times the data is replaced"),
-        ("rate", 3000, "level: events per second"),
-        ("rounds", 3, "cost: pairs of rounds"),
-        ("seconds", 5, "cost: the length of a round"),
-    ):
-        parser.add_argument(f"--{name}", type=int, default=default, help=f"{about} (default {default})")
-    options = parser.parse_args()
-    if any(isinstance(value, int) and value < 1 for value in vars(options).values()):
-        parser.error("all numbers must be positive")
+async def run(
+    only: Sequence[str] = ("level", "cost"),
+    nodes: int = 1,
+    size: int = 1024,
+    buffer: int = 8,
+    age: int = 12,
+    turnovers: int = 10,
+    rate: int = 3000,
+    rounds: int = 3,
+    seconds: float = 5.0,
+) -> None:
+    options = SimpleNamespace(**locals())
     for measure in (level, cost):
-        if options.only in (None, measure.__name__):
-            run_loop(measure(options))
-
-
-if __name__ == "__main__":
-    main()
+        if measure.__name__ in only:
+            await measure(options)

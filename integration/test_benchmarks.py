@@ -1,0 +1,91 @@
+"""The benchmarks run against real servers, and leave nothing behind. Their figures are not checked."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from integration.deploy.tools import ROOT, attempt, run, unavailable, wait_for
+from scripts.benchmarks.peers.command import SYSTEMS
+from scripts.benchmarks.peers.report import BEGIN, CHART, END
+from scripts.benchmarks.peers.system import Unavailable
+from scripts.benchmarks.peers.workloads import WORKLOADS
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")
+
+PEERS = (sys.executable, ROOT / "scripts/bench_peers.py", "--rounds", "1")
+
+
+@pytest.fixture
+def scratch(monkeypatch):
+    """The benchmark's temporary directory. PostgreSQL's user could not reach pytest's."""
+    with tempfile.TemporaryDirectory(prefix="allsource-test-") as directory:
+        os.chmod(directory, 0o755)
+        monkeypatch.setenv("TMPDIR", directory)
+        yield Path(directory)
+
+
+def processes(scratch: Path) -> list[str]:
+    """The processes that work in the directory or name it in their command line."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if f"{scratch}/" in f"{(process / 'cwd').readlink()} {(process / 'cmdline').read_bytes()!r}":
+                found.append(process.name)
+    return found
+
+
+def system_of(name: str):
+    try:
+        return SYSTEMS[name]()
+    except Unavailable as error:
+        unavailable(f"{error} (or run scripts/deploy-tools)")
+
+
+@pytest.mark.parametrize("name", SYSTEMS)
+def test_a_system_is_measured_and_published(name, scratch, tmp_path):
+    system, page = system_of(name), tmp_path / "page.md"
+    page.write_text(f"{BEGIN}\n{END}\n")
+    keys = [key for key in WORKLOADS if (name, key) != ("nats", "failover")]  # its election takes seconds
+    done = attempt(*PEERS, "--seconds", "0.1", "--only", name, "--page", page, "--workload", *keys)
+    assert done.returncode == 0, done.stderr
+    measured = [key for key in keys if key not in system.unsupported]
+    assert [key for key in WORKLOADS if f"| {WORKLOADS[key].title} (" in page.read_text()] == measured
+    assert system.description in page.read_text()
+    assert len(ElementTree.parse(page.with_name(CHART)).findall("{*}g")) == len(measured)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+@pytest.mark.parametrize(("name", "number"), [("postgres", signal.SIGINT), ("redis", signal.SIGKILL)])
+def test_an_interrupted_run_leaves_no_server(name, number, scratch):
+    system_of(name)
+    command = [*PEERS, "--seconds", "100", "--only", name, "--workload", "writer", "--print-only"]
+    with subprocess.Popen(command) as bench:
+        try:
+            wait_for(lambda: list(scratch.glob(f"*/{name}2.log")) and processes(scratch), "the servers")
+            bench.send_signal(number)
+            status = bench.wait(60)
+        finally:
+            bench.kill()
+    wait_for(lambda: not processes(scratch), "the servers to exit")
+    if number == signal.SIGINT:
+        assert (status, list(scratch.iterdir())) == (130, [])
+
+
+def test_the_headline_has_a_row_for_each_store_and_form(scratch):
+    options = ("--seconds", "0.2", "--batch", "100", "--store", "rocksdb", "node-rocksdb")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "headline", *options)
+    rows = [line.strip("| ").split(" | ") for line in table.splitlines()[2:]]
+    assert [row[:2] for row in rows] == [
+        [store, form] for store in ("rocksdb", "node-rocksdb") for form in ("`EventBatch`", "`NewEvent`")
+    ]
+    assert all(int(row[3].replace(",", "")) > 0 for row in rows)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])

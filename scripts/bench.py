@@ -1,0 +1,31 @@
+#!/usr/bin/env python3
+"""Runs one of the benchmarks in scripts/benchmarks: `scripts/bench.py NAME --help` describes it."""
+
+import argparse
+import sys
+from importlib import import_module
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
+from scripts.benchmarks.shared import command_line
+
+NAMES = (
+    "headline",
+    "subscriptions",
+    "joining",
+    "retention",
+    "tls",
+    "fairness",
+    "sizing",
+    "storage",
+    "queue",
+)
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("name", choices=NAMES)
+    name = parser.parse_args(sys.argv[1:2]).name
+    sys.exit(
+        command_line(import_module(f"scripts.benchmarks.{name}").run, sys.argv[2:], f"bench.py {name}")
+    )

@@ -1,0 +1,131 @@
+"""Compares allsource with Redis, PostgreSQL and NATS JetStream, each as three servers on loopback.
+
+Each round starts the systems one after another with empty data, in an order that rotates, and runs the
+workloads from this process. The medians go into `--page`, between its markers, and a chart goes beside it.
+`--print-only` writes neither. `--seconds` is the duration of each workload after its warm-up. The data is
+in the temporary directory ($TMPDIR), which must be on the disk that you want to measure.
+
+A system whose server or client library is missing is skipped. Servers are found on the PATH. As root,
+PostgreSQL runs as `nobody`, who must be able to reach its programs and $TMPDIR. The status is 1 if a system
+fails or returns a wrong result, and the page then says so. The command needs Linux.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import resource
+import tempfile
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from allsource.cli.bench.environment import machine_facts
+from allsource.cli.bench.events import Events
+from allsource.cli.output import echo, note
+from allsource.config.load import load_settings
+from scripts.benchmarks.peers.jetstream import JetStream
+from scripts.benchmarks.peers.postgres import Postgres
+from scripts.benchmarks.peers.product import Allsource
+from scripts.benchmarks.peers.redis import MultiplexedRedis, Redis
+from scripts.benchmarks.peers.report import CHART, Results, chart, replace_section, section, shown, table
+from scripts.benchmarks.peers.system import System, Unavailable
+from scripts.benchmarks.peers.workloads import WORKLOADS, Round
+from scripts.benchmarks.shared import ROOT, THREE_NODES
+
+SYSTEMS: dict[str, type[System]] = {
+    "allsource": Allsource,
+    "redis": Redis,
+    "redis-multiplexed": MultiplexedRedis,
+    "postgres": Postgres,
+    "nats": JetStream,
+}
+_GRACE_S = 120
+"""How long a workload may take beyond its duration, before it counts as failed."""
+
+
+def available(names: Sequence[str]) -> list[System]:
+    systems = []
+    for name in dict.fromkeys(names):
+        try:
+            systems.append(SYSTEMS[name]())
+        except Unavailable as error:
+            note(f"skipping {name}: {error}")
+    return systems
+
+
+async def measure(system: System, keys: Sequence[str], events: Events, seconds: float) -> dict[str, float]:
+    """Start a system, run the workloads, and remove it."""
+    figures = {}
+    async with AsyncExitStack() as stack:
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="allsource-peers-"))
+        await system.start(Path(directory), stack)
+        os.sync()  # otherwise the first fsyncs would pay for the setup's writes
+        one = Round(system, events, seconds)
+        await one.check_versions()
+        for key in keys:
+            if key not in system.unsupported:
+                gc.collect()
+                async with asyncio.timeout(seconds + _GRACE_S):
+                    figures[key] = await WORKLOADS[key].run(one)
+    return figures
+
+
+async def compare(
+    systems: Sequence[System], keys: Sequence[str], rounds: int, seconds: float
+) -> list[Results]:
+    """Run all rounds. A round in which a system fails gives no figures for that system."""
+    events, results = Events(), {one: Results(one.name, one.description) for one in systems}
+    for number in range(rounds):
+        first = number % len(systems)
+        for system in [*systems[first:], *systems[:first]]:
+            try:
+                figures = await measure(system, keys, events, seconds)
+            except Exception as error:
+                failure = f"round {number + 1}: {type(error).__name__}: {error}"
+                note(f"{system.name} failed in {failure}")
+                results[system].failures.append(failure.splitlines()[0])
+                continue
+            listed = ", ".join(f"{key} {shown(figure)}" for key, figure in figures.items())
+            note(f"round {number + 1}, {system.name}: {listed}")
+            for key, figure in figures.items():
+                results[system].figures.setdefault(key, []).append(figure)
+    return list(results.values())
+
+
+def publish(page: Path, results: Sequence[Results], rounds: int, seconds: float) -> None:
+    facts = machine_facts(load_settings(THREE_NODES), Path(tempfile.gettempdir()), seconds)
+    command = f"scripts/bench_peers.py --rounds {rounds} --seconds {seconds:g}"
+    text = section(results, command, {name: facts[name] for name in ("processor", "disk")})
+    page.with_name(CHART).write_text(chart(results))
+    page.write_text(replace_section(page.read_text(), text))
+    note(f"wrote {page} and {page.with_name(CHART)}")
+
+
+def check_page(page: Path) -> None:
+    try:
+        replace_section(page.read_text(), "")
+    except (OSError, ValueError) as error:
+        raise SystemExit(f"cannot write the results into {page}: {error}") from None
+
+
+async def run(
+    rounds: int = 3,
+    seconds: float = 2.0,
+    only: Sequence[str] = tuple(SYSTEMS),
+    workload: Sequence[str] = tuple(WORKLOADS),
+    page: Path = ROOT / "docs" / "performance.md",
+    print_only: bool = False,
+) -> int:
+    if not print_only:
+        check_page(page)
+    if not (systems := available(only)):
+        raise SystemExit("there is no system to measure")
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # Redis gets 1024 connections
+    results = await compare(systems, [key for key in WORKLOADS if key in workload], rounds, seconds)
+    echo(table(results))
+    if not print_only and any(one.figures for one in results):
+        publish(page, results, rounds, seconds)
+    return int(any(one.failures for one in results))

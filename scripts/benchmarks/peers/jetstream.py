@@ -1,0 +1,145 @@
+"""NATS JetStream: a subject for each stream, in one file-backed JetStream stream with three replicas."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from allsource.cli.control.ports import LOOPBACK, free_ports
+from scripts.benchmarks.peers.system import (
+    SERVERS,
+    Conflict,
+    Servers,
+    System,
+    find_program,
+    require_library,
+    version_of,
+)
+
+_STREAM = "EVENTS"
+_WRONG_LAST_SEQUENCE = 10071
+_ID_BYTES = 16
+_TIMEOUT_S = 30
+
+
+class JetStream(System):
+    name = "NATS"
+    unsupported = ("batches",)
+
+    def __init__(self) -> None:
+        self._program = find_program("nats-server", "apt install nats-server", Path("/usr/sbin"))
+        require_library("nats", "nats-py")
+        major, minor = version_of(self._program)
+        self._syncs = (major, minor) >= (2, 10)
+        if self._syncs:
+            durability = "`sync_interval: always` makes the servers fsync each append."
+        else:
+            self.name = "NATS, no fsync"
+            durability = "**An acknowledgement does not wait for an fsync** (`sync_interval` needs 2.10)."
+        self.description = (
+            f"JetStream {major}.{minor}, three servers and one stream with three replicas. {durability} A"
+            " header checks the subject's last sequence number. The client is nats-py, connected to the"
+            " leader. It has no atomic batch, and reads a subject with one direct get for each event,"
+            " without a quorum check. Deduplication is off."
+        )
+
+    async def start(self, directory: Path, stack: AsyncExitStack) -> None:
+        import nats
+
+        self._api_error = nats.js.errors.APIError
+        self._servers = servers = Servers(directory, stack)
+        ports = free_ports(2 * SERVERS)
+        urls = {f"nats{number}": f"nats://{LOOPBACK}:{ports[number]}" for number in range(SERVERS)}
+        routes = [f"nats://{LOOPBACK}:{port}" for port in ports[SERVERS:]]
+        for name, port, route_port in zip(urls, ports, ports[SERVERS:], strict=False):
+            sync = {"sync_interval": "always"} if self._syncs else {}
+            config = {
+                "server_name": name,
+                "listen": f"{LOOPBACK}:{port}",
+                "jetstream": {"store_dir": str(directory / name), **sync},
+                "cluster": {"name": "bench", "listen": f"{LOOPBACK}:{route_port}", "routes": routes},
+            }
+            (path := directory / f"{name}.conf").write_text(json.dumps(config, indent=2))
+            servers.start(name, self._program, "-c", path)
+
+        async def ignore(error: Exception) -> None:
+            """The library would log each failed attempt to connect."""
+
+        async def connect(first: str) -> Any:
+            connection = await nats.connect(
+                sorted(urls.values(), key=lambda url: url != urls[first]),
+                dont_randomize=True,
+                reconnect_time_wait=0.05,
+                max_reconnect_attempts=200,
+                error_cb=ignore,
+            )
+            stack.push_async_callback(_close, connection)
+            return connection.jetstream(timeout=1)
+
+        self._js = await connect("nats0")
+        settings = {
+            "name": _STREAM,
+            "subjects": ["events.>"],
+            "num_replicas": SERVERS,
+            "allow_direct": True,
+        }
+        await servers.until(lambda: self._js.add_stream(**settings), "the stream")
+        self._js = await connect(await servers.until(self._leader, "the stream's leader"))
+
+    async def _leader(self) -> str:
+        return (await self._js.stream_info(_STREAM)).cluster.leader
+
+    async def append(self, worker: int, stream: str, version: int, kind: str, data: bytes) -> int:
+        payload = b"%b%b %b" % (os.urandom(_ID_BYTES), kind.encode(), data)  # cheaper than more headers
+        expected = {"Nats-Expected-Last-Subject-Sequence": str(version)}
+        try:
+            return (await self._js.publish(f"events.{stream}", payload, _TIMEOUT_S, headers=expected)).seq
+        except self._api_error as error:
+            if error.err_code == _WRONG_LAST_SEQUENCE:
+                raise Conflict(stream) from error
+            raise
+
+    async def read(self, worker: int, stream: str, limit: int) -> Sequence[Any]:
+        from nats.js.errors import NotFoundError
+
+        events: list[Any] = []
+        with suppress(NotFoundError):
+            while len(events) < limit:
+                first = events[-1].seq + 1 if events else 1
+                events.append(
+                    await self._js.get_msg(_STREAM, first, f"events.{stream}", direct=True, next=True)
+                )
+        return events
+
+    def data_of(self, event: Any) -> bytes:
+        return event.data[_ID_BYTES:].partition(b" ")[2]
+
+    async def scan(self) -> AsyncIterator[int]:
+        total, seen, done = (await self._js.stream_info(_STREAM)).state.messages, 0, asyncio.Event()
+
+        async def count(message: Any) -> None:
+            nonlocal seen
+            seen += 1
+            if seen == total:
+                done.set()
+
+        subscription = await self._js.subscribe("events.>", stream=_STREAM, cb=count, ordered_consumer=True)
+        await done.wait()
+        await subscription.unsubscribe()
+        yield seen
+
+    async def version(self, stream: str) -> int:
+        return (await self._js.get_last_msg(_STREAM, f"events.{stream}")).seq
+
+    async def kill_leader(self) -> None:
+        self._servers.processes[await self._leader()].kill()
+
+
+async def _close(connection: Any) -> None:
+    with suppress(Exception):  # it flushes, which fails if its server was killed
+        await asyncio.wait_for(connection.close(), 2)

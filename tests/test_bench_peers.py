@@ -1,0 +1,194 @@
+"""scripts/bench_peers.py without servers: its checks of a system, its rounds, and its table and chart."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from xml.etree import ElementTree
+
+import pytest
+
+from allsource.cli.bench.events import Events
+from scripts.benchmarks.peers import command, report, workloads
+from scripts.benchmarks.peers.redis import is_replicated
+from scripts.benchmarks.peers.report import BEGIN, END, Results
+from scripts.benchmarks.peers.system import Conflict, System
+from scripts.benchmarks.peers.workloads import WORKLOADS, WrongResult
+from scripts.benchmarks.shared import command_line
+
+EVENTS = Events(bodies=500)
+SVG = "{http://www.w3.org/2000/svg}"
+
+
+class InMemory(System):
+    name, description = "in memory", "A dictionary."
+
+    def __init__(self, starts=None):
+        self.starts = [] if starts is None else starts
+
+    async def start(self, directory, stack):
+        self.starts.append((self, directory))
+        self.streams = defaultdict(list)
+
+    async def append(self, worker, stream, version, kind, data):
+        return await self.append_batch(worker, stream, version, [kind], [data])
+
+    async def append_batch(self, worker, stream, version, kinds, data):
+        await asyncio.sleep(0.001)
+        if version != len(self.streams[stream]):
+            raise Conflict(stream)
+        self.streams[stream] += data
+        return version + len(data)
+
+    async def read(self, worker, stream, limit):
+        await asyncio.sleep(0)
+        return self.streams[stream][:limit]
+
+    def data_of(self, event):
+        return event
+
+    async def scan(self):
+        for events in self.streams.values():
+            yield len(events)
+
+    async def version(self, stream):
+        return len(self.streams[stream])
+
+    async def kill_leader(self):
+        pass
+
+
+class IgnoresVersions(InMemory):
+    async def append(self, worker, stream, version, kind, data):
+        return await super().append(worker, stream, len(self.streams[stream]), kind, data)
+
+
+class ScansTooLittle(InMemory):
+    async def scan(self):
+        yield sum(map(len, self.streams.values())) - 1
+
+
+class ReadsOtherData(InMemory):
+    def data_of(self, event):
+        return event[1:]
+
+
+class LosesAtFailover(InMemory):
+    async def kill_leader(self):
+        self.streams["failover-7"].pop()
+
+
+@pytest.fixture(autouse=True)
+def no_waiting(monkeypatch):
+    monkeypatch.setattr(workloads, "CATCH_UP_S", 0)
+    monkeypatch.setattr(command.os, "sync", lambda: None)
+
+
+async def test_a_correct_system_gets_a_figure_for_each_workload_that_it_supports():
+    system = InMemory()
+    system.unsupported = ("writer",)
+    figures = await command.measure(system, list(WORKLOADS), EVENTS, 0.02)
+    assert list(figures) == [key for key in WORKLOADS if key != "writer"]
+    assert figures["scan"] > 0
+    assert figures["failover"] > 0
+    assert len(system.streams["bulk-1"]) == 1000
+
+
+@pytest.mark.parametrize(
+    ("system", "key"),
+    [
+        (IgnoresVersions, "writer"),
+        (ScansTooLittle, "scan"),
+        (ReadsOtherData, "readers"),
+        (LosesAtFailover, "failover"),
+    ],
+)
+async def test_a_wrong_result_gives_no_figure(system, key):
+    with pytest.raises(WrongResult):
+        await command.measure(system(), [key], EVENTS, 0.02)
+
+
+async def test_rounds_rotate_and_a_failure_is_reported_without_ending_the_run():
+    starts = []
+    good, bad = InMemory(starts), ScansTooLittle(starts)
+    results = await command.compare([good, bad], ["scan"], 3, 0.01)
+    assert [system for system, _ in starts] == [good, bad, bad, good, good, bad]
+    assert not any(directory.exists() for _, directory in starts)
+    assert (len(results[0].figures["scan"]), results[0].failures) == (3, [])
+    assert (results[1].figures, len(results[1].failures)) == ({}, 3)
+    assert report.section(results, "run", {}).count("WrongResult") == 3
+
+
+@pytest.mark.parametrize(
+    ("reply", "expected"),
+    [(1, True), (0, False), ([1, 2], True), ([1, 0], False), ([0, 2], False), (ValueError(), False)],
+)
+def test_redis_must_confirm_a_majority(reply, expected):
+    assert is_replicated(reply) is expected
+
+
+RESULTS = [
+    Results("ours", "Durable.", {"writers": [9000, 1000, 2004], "failover": [52.4]}),
+    Results("A & B", "Fast.", {"writers": [4008, 4008]}),
+]
+
+
+def test_the_table_has_medians_and_ranges():
+    assert report.table(RESULTS).splitlines()[2:] == [
+        "| 64 writers (appends/s) | **2,000** (1,000 to 9,000) | **4,010** (4,010 to 4,010) |",
+        "| failover (ms, lower is better) | 52 | - |",
+    ]
+
+
+def test_the_bars_are_proportional_to_the_medians_and_labelled():
+    writers, failover = ElementTree.fromstring(report.chart(RESULTS)).findall(f"{SVG}g")
+    ours, theirs = (float(bar.get("width")) for bar in writers.findall(f"{SVG}rect"))
+    assert theirs == pytest.approx(2 * ours)
+    assert [text.text for text in writers.findall(f"{SVG}text")[1:]] == ["ours", "2,000", "A & B", "4,010"]
+    assert len(failover.findall(f"{SVG}rect")) == 1
+
+
+def test_a_chart_of_zeros_has_empty_bars():
+    chart = ElementTree.fromstring(report.chart([Results("stalled", "", {"writer": [0.0]})]))
+    assert chart.find(f"{SVG}g/{SVG}rect").get("width") == "0.0"
+
+
+def test_only_the_text_between_the_markers_is_replaced():
+    page = report.replace_section(f"before\n{BEGIN}\nold\n{END}\nafter\n", "new")
+    assert page == f"before\n{BEGIN}\n\nnew\n\n{END}\nafter\n"
+    assert report.replace_section(page, "new") == page
+
+
+@pytest.mark.parametrize("text", [None, "", BEGIN, END, END + BEGIN])
+async def test_a_page_without_markers_is_refused_before_the_run(tmp_path, monkeypatch, text):
+    monkeypatch.setattr(command, "compare", None)
+    page = tmp_path / "page.md"
+    if text is not None:
+        page.write_text(text)
+    with pytest.raises(SystemExit, match=r"page\.md"):
+        await command.run(page=page)
+
+
+def test_the_manual_has_the_markers():
+    page = (command.ROOT / "docs" / "performance.md").read_text()
+    assert page.count(BEGIN) == page.count(END) == 1
+
+
+def test_a_missing_server_or_library_is_skipped_with_a_remedy(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert [one.name for one in command.available(["redis", "allsource"])] == ["allsource"]
+    assert "apt install redis-server" in capsys.readouterr().err
+    (tmp_path / "redis-server").touch(mode=0o755)
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    assert command.available(["redis"]) == []
+    assert "pip install hiredis" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "arguments", ["--rounds 0", "--rounds 1.5", "--seconds -1", "--seconds nan", "--only other"]
+)
+def test_bad_options_are_refused(arguments, capsys):
+    with pytest.raises(SystemExit) as refused:
+        command_line(command.run, arguments.split())
+    assert refused.value.code == 2
+    assert f"argument {arguments.split()[0]}" in capsys.readouterr().err
