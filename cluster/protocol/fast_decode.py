@@ -55,12 +55,12 @@ def _batch(kind: Kind, *elements: Any) -> Callable[[bytes | memoryview], Any]:
 
 _Runs = Annotated[tuple[Run, ...], msgspec.Meta(max_length=LARGE_VALUES_MAX)]
 
+_TimeoutMs = Annotated[int, msgspec.Meta(ge=0, le=TIMEOUT_MS_MAX)]
 _Types = Annotated[tuple[str, ...], msgspec.Meta(max_length=TYPES_MAX)]
 
 
 def _asks(op: Op, *elements: Any) -> Callable[[bytes | memoryview], Any]:
-    timeout_ms = Annotated[int, msgspec.Meta(ge=0, le=TIMEOUT_MS_MAX)]
-    return _batch(Kind.REQUESTS, Natural, timeout_ms, _exactly(op), *elements)
+    return _batch(Kind.REQUESTS, Natural, _TimeoutMs, _exactly(op), *elements)
 
 
 def _answers(op: Op, *elements: Any) -> Callable[[bytes | memoryview], Any]:

@@ -7,6 +7,7 @@ mypyc trusts annotations and enforces them at run time. So in these modules:
 - A value of type `tuple[a, b]` is copied when it is passed, so a `NamedTuple` loses its field names.
 - mypy keeps an attribute's narrowed type even after a call that changes it, so read it again in another
   function. Code that mypy considers unreachable fails the build, except a bare `break` or `return`.
+- A type alias inside a function is never assigned. Define it in the module.
 - Instances cannot be weakly referenced.
 - A generator expression is evaluated eagerly, as a list.
 - A `list.extend` that raises keeps nothing. `node.requests.queue` relies on the opposite, so it is not
