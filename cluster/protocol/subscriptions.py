@@ -7,20 +7,17 @@ from collections.abc import Awaitable, Callable
 from allsource.cluster.protocol.requests import (
     TYPES_MAX,
     WITH_NOTICES,
-    PartitionPage,
     ReadPartition,
     ReadStream,
     ReadTag,
-    StreamPage,
-    TagPage,
     make_token,
 )
 from allsource.storage.model.errors import HistoryChanged, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_of, stamped
+from allsource.storage.model.pages import Page as Page
+from allsource.storage.model.pages import newest_of as newest_of
 from allsource.storage.model.subscriptions import Selection, Span, Track
-
-Page = StreamPage | PartitionPage | TagPage
 
 
 def history_token(track: Track, history: int) -> str:
@@ -65,13 +62,6 @@ def read_of(
         token=token,
         waits=waits,
     )
-
-
-def newest_of(page: Page) -> int:
-    """The number of the newest event of a page's track, as of the page."""
-    if isinstance(page, StreamPage):
-        return page.current_version
-    return page.last_number if isinstance(page, TagPage) else page.last_position
 
 
 def deleted_at(missing: NotFound) -> int:

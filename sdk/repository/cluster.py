@@ -11,10 +11,9 @@ from types import TracebackType
 from typing import Self
 
 from allsource.client.tls import tls_context
-from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, until_of
 from allsource.repository.address import read_cluster_address
 from allsource.repository.link import Link
-from allsource.storage.embedded.queries import NO_LIMIT, PartitionRead, StreamRead, StreamsRead, TagRead
+from allsource.storage.embedded.queries import NO_LIMIT, StreamsRead
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, ScavengeResult, StreamInfo
 from allsource.storage.model.append import (
@@ -28,6 +27,7 @@ from allsource.storage.model.errors import CheckpointsUnsupported, InvalidReques
 from allsource.storage.model.events import Event
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.pages import PageRead
 from allsource.storage.model.partition import EntityId
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
@@ -139,31 +139,8 @@ class ClusterRepository(EventStreamRepository):
 
     # -- reading
 
-    async def _read_stream(self, wanted: StreamRead) -> list[Event]:
-        stream, _, start, most, backward, until_us = wanted
-        read = ReadStream(stream, start or 0, forward=not backward, until_us=until_of(until_us))
-        return await self._link.collect(read, most)
-
-    async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
-        partition, start, most, backward, types, since_us, until_us, _ = wanted
-        if types is not None and not types:
-            return []
-        read = ReadPartition(
-            partition,
-            start or 0,
-            forward=not backward,
-            types=types or (),
-            since_us=max(0, since_us or 0),
-            until_us=until_of(until_us),
-        )
-        return await self._link.collect(read, most)
-
-    async def _read_tag(self, wanted: TagRead) -> list[Event]:
-        tag, _, start, most, backward, types = wanted
-        if types is not None and not types:
-            return []
-        read = ReadTag(tag, start or 0, forward=not backward, types=types or ())
-        return await self._link.collect(read, most)
+    async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
+        return await self._link.collect(read) if read.limit else []
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         found = await self._link.read_mark(partition, name)

@@ -34,11 +34,10 @@ class Link(Client):
         """Send an append that is already validated."""
         return await self._append(self._open_dispatcher(), request, partition, self._timeout_s)
 
-    async def collect(self, read: PageRead, most: int) -> list[Event]:
-        """Collect up to `most` events from this read and its following pages. The read's own limit is
-        ignored."""
+    async def collect(self, read: PageRead) -> list[Event]:
+        """Collect up to `read.limit` events from this read's page and the following ones."""
         found: list[Event] = []
-        newest = 0
+        most, newest = read.limit, 0
         while True:
             read = read._replace(limit=min(most - len(found), PAGE_EVENTS))
             call = await self._start(read, self._timeout_s)

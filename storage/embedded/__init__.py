@@ -4,7 +4,6 @@ Modules
     stream_repository  `EventStreamRepository`, the API that all backends share
     queries            validated read arguments, the same for all backends
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
-    live_events        the events of a log entry that deletions have left
     scavenging         when a repository applies retention policies and removes deleted data
     log_scavenging     how `log_repository` does it
     group_sync         group commit: concurrent writers share one fsync

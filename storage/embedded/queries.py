@@ -1,7 +1,8 @@
 """Validated read arguments, so that they mean the same in every backend.
 
 `EventStreamRepository` builds these queries from its callers' arguments, and a backend executes them. A bad
-argument raises `InvalidRequest` before it reaches a backend. Times are microseconds since 1970.
+argument raises `InvalidRequest` before it reaches a backend. Reads of events are those of `model.pages`,
+but their `limit` applies to the whole result, which may span pages.
 """
 
 from __future__ import annotations
@@ -11,127 +12,47 @@ from datetime import datetime
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import flag, is_deprecated_zero, whole_number
-from allsource.storage.model.partition import (
-    EntityId,
-    check_beginning,
-    check_tag,
-    partition_of,
-    partition_of_tag,
-)
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
+from allsource.storage.model.partition import EntityId, check_beginning, check_tag
 from allsource.storage.model.subscriptions import types_of
 from allsource.storage.model.times import as_microseconds
 
 NO_LIMIT = 1 << 62
-"""The value of `most` in a query without a limit."""
+"""The limit of a query without one."""
 
 
-class StreamRead(NamedTuple):
-    """A query for up to `most` events of a stream. It raises `NotFound` if the stream does not exist."""
-
-    stream: str
-    partition: int
-    start: int | None
-    """The version to start at. None means the first, or the newest if `backward`."""
-    most: int
-    backward: bool
-    until_us: int | None
-    """Only events of this time or earlier."""
-
-    @classmethod
-    def of(
-        cls,
-        entity_id: str,
-        partition_count: int,
-        from_version: int | None,
-        limit: int | None,
-        backward: bool,
-        as_of: datetime | None,
-    ) -> StreamRead:
-        """Validate a caller's arguments and build the query."""
-        stream = EntityId(entity_id)
-        return cls(
-            stream,
-            partition_of(stream, partition_count),
-            _start_of("from_version", from_version),
-            page_size(limit),
-            flag("backward", backward),
-            _moment(as_of),
-        )
+def stream_read(
+    stream: str, from_version: int | None, limit: int | None, backward: bool, as_of: datetime | None
+) -> ReadStream:
+    """Validate a caller's arguments and build the query."""
+    name, start = EntityId(stream), _start_of("from_version", from_version)
+    most, forward = page_size(limit), not flag("backward", backward)
+    return new_tuple(ReadStream, (name, start, most, forward, (), (), _until(as_of), False, "", False))
 
 
-class PartitionRead(NamedTuple):
-    """Up to `most` events of a partition, by position."""
-
-    partition: int
-    start: int | None
-    """The position to start at. None means the first, or the newest if `backward`."""
-    most: int
-    backward: bool
-    types: tuple[str, ...] | None
-    """Only events of these types. None means all types."""
-    since_us: int | None
-    """Only events of this time or later."""
-    until_us: int | None
-    """Only events of this time or earlier."""
-    records: bool = False
-    """Whether deletion records count as events, as they do for subscriptions."""
-
-    @classmethod
-    def of(
-        cls,
-        partition: int,
-        partition_count: int,
-        from_position: int | None,
-        limit: int | None,
-        backward: bool,
-        types: Collection[str] | None,
-        since: datetime | None,
-        until: datetime | None,
-    ) -> PartitionRead:
-        """Validate a caller's arguments and build the query."""
-        return cls(
-            checked_partition(partition, partition_count),
-            _start_of("from_position", from_position),
-            page_size(limit),
-            flag("backward", backward),
-            checked_types(types),
-            _moment(since),
-            _moment(until),
-        )
+def partition_read(
+    partition: int,
+    from_position: int | None,
+    limit: int | None,
+    backward: bool,
+    types: Collection[str] | None,
+    since: datetime | None,
+    until: datetime | None,
+) -> ReadPartition:
+    """Like `stream_read`. The partition is already validated."""
+    start = _start_of("from_position", from_position)
+    most, forward, wanted = _selection(limit, backward, types)
+    since_us = 0 if since is None else max(0, as_microseconds(since))
+    return ReadPartition(partition, start, most, forward, "", wanted, (), since_us, _until(until))
 
 
-class TagRead(NamedTuple):
-    """A query for up to `most` events of all streams with a `{tag}`, ordered by tag number."""
-
-    tag: str
-    partition: int
-    start: int | None
-    """The tag number to start at. None means the first, or the newest if `backward`."""
-    most: int
-    backward: bool
-    types: tuple[str, ...] | None
-    """Only events of these types. None means all types."""
-
-    @classmethod
-    def of(
-        cls,
-        tag: str,
-        partition_count: int,
-        from_number: int | None,
-        limit: int | None,
-        backward: bool,
-        types: Collection[str] | None,
-    ) -> TagRead:
-        """Validate a caller's arguments and build the query."""
-        check_tag(tag)
-        return cls(
-            tag,
-            partition_of_tag(tag, partition_count),
-            _start_of("from_number", from_number),
-            page_size(limit),
-            flag("backward", backward),
-            checked_types(types),
-        )
+def tag_read(
+    tag: str, from_number: int | None, limit: int | None, backward: bool, types: Collection[str] | None
+) -> ReadTag:
+    """Like `stream_read`."""
+    check_tag(tag)
+    return ReadTag(tag, _start_of("from_number", from_number), *_selection(limit, backward, types))
 
 
 class StreamsRead(NamedTuple):
@@ -169,9 +90,17 @@ def page_size(limit: int | None) -> int:
     return whole_number("limit", limit)
 
 
-def _start_of(name: str, value: int | None) -> int | None:
-    return None if value is None else whole_number(name, value)
+def _selection(
+    limit: int | None, backward: bool, types: Collection[str] | None
+) -> tuple[int, bool, tuple[str, ...]]:
+    """A read's `limit`, `forward` and `types`. An empty list matches nothing, like a limit of 0."""
+    most, forward, wanted = page_size(limit), not flag("backward", backward), checked_types(types)
+    return 0 if wanted == () else most, forward, wanted or ()
 
 
-def _moment(time: datetime | None) -> int | None:
-    return None if time is None else as_microseconds(time)
+def _start_of(name: str, value: int | None) -> int:
+    return 0 if value is None else whole_number(name, value)
+
+
+def _until(time: datetime | None) -> int:
+    return 0 if time is None else until_of(as_microseconds(time))

@@ -27,12 +27,12 @@ from typing import Any, ClassVar, Self
 
 from allsource.config.schema import Limits
 from allsource.storage.embedded.queries import (
-    PartitionRead,
-    StreamRead,
     StreamsRead,
-    TagRead,
     checked_partition,
     checked_types,
+    partition_read,
+    stream_read,
+    tag_read,
 )
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, Scavenger, ScavengeResult
 from allsource.storage.model import deletions
@@ -62,11 +62,11 @@ from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
     check_name,
-    partition_of,
     partition_of_tag,
 )
 from allsource.storage.model.retention import (
@@ -324,9 +324,8 @@ class EventStreamRepository(ABC):
         return list(await self._policies())
 
     async def _policies(self) -> Policies:
-        partition = partition_of(POLICY_STREAM, self.partition_count)
         try:
-            found = await self._read_stream(StreamRead(POLICY_STREAM, partition, None, 1, True, None))
+            found = await self._read(ReadStream(POLICY_STREAM, limit=1, forward=False))
         except NotFound:
             return ()
         return stored_policies(found[0].type, found[0].data) if found else ()
@@ -377,9 +376,7 @@ class EventStreamRepository(ABC):
                 entity_id, from_version=1, limit=limit, backward=backward, as_of=as_of
             )
             return [] if backward else events
-        return await self._read_stream(
-            StreamRead.of(entity_id, self.partition_count, from_version, limit, backward, as_of)
-        )
+        return await self._read(stream_read(entity_id, from_version, limit, backward, as_of))
 
     async def stream(
         self,
@@ -394,9 +391,7 @@ class EventStreamRepository(ABC):
         Raises `EventsDeleted` if a truncation overtakes a forward iteration.
         """
         has_begun = may_have_more = False
-        while page := await self._read_stream(
-            StreamRead.of(stream, self.partition_count, from_version, _PAGE_EVENTS, backward, as_of)
-        ):
+        while page := await self._read(stream_read(stream, from_version, _PAGE_EVENTS, backward, as_of)):
             if has_begun and from_version and page[0].version > from_version:
                 raise overtaken(stream, from_version, page[0].version)
             for event in page:
@@ -411,7 +406,9 @@ class EventStreamRepository(ABC):
                 raise overtaken(stream, from_version, first)
 
     @abstractmethod
-    async def _read_stream(self, wanted: StreamRead) -> list[Event]: ...
+    async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
+        """Up to `read.limit` events. With `records`, a partition's events include those of unlisted
+        streams, such as deletion records. Raises `NotFound` or `StreamDeleted` for a stream."""
 
     async def read_partition(
         self,
@@ -432,13 +429,9 @@ class EventStreamRepository(ABC):
         """
         is_zero = is_deprecated_zero(from_position, "from_zero")  # 0 lies before the first event
         start = 1 if is_zero else from_position
-        wanted = PartitionRead.of(
-            partition, self.partition_count, start, limit, backward, types, since, until
-        )
-        return [] if is_zero and backward else await self._read_partition(wanted)
-
-    @abstractmethod
-    async def _read_partition(self, wanted: PartitionRead) -> list[Event]: ...
+        partition = checked_partition(partition, self.partition_count)
+        wanted = partition_read(partition, start, limit, backward, types, since, until)
+        return [] if is_zero and backward else await self._read(wanted)
 
     async def read_tag(
         self,
@@ -454,12 +447,7 @@ class EventStreamRepository(ABC):
         Tag numbers start at 1. By default the read starts at the first event, or at the newest if
         `backward`. `types` filters the events. An unused tag gives an empty list.
         """
-        return await self._read_tag(
-            TagRead.of(tag, self.partition_count, from_number, limit, backward, types)
-        )
-
-    @abstractmethod
-    async def _read_tag(self, wanted: TagRead) -> list[Event]: ...
+        return await self._read(tag_read(tag, from_number, limit, backward, types))
 
     async def get_mark(self, partition: int, name: str) -> Mark | None:
         """The mark of a partition, None if it was never set."""
@@ -516,12 +504,11 @@ class EventStreamRepository(ABC):
         """A track's events from the number `first` on, with its deletion records."""
         kind, partition, name = track
         if kind == "tag":
-            return await self._read_tag(TagRead(name, partition, first, most, backward, None))
+            return await self._read(ReadTag(name, first or 0, most, not backward))
         if kind == "partition":
-            wanted = PartitionRead(partition, first, most, backward, None, None, None, records=True)
-            return await self._read_partition(wanted)
+            return await self._read(ReadPartition(partition, first or 0, most, not backward), records=True)
         try:
-            return await self._read_stream(StreamRead(name, partition, first, most, backward, None))
+            return await self._read(ReadStream(name, first or 0, most, not backward))
         except NotFound:
             return []
 

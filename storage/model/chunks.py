@@ -165,30 +165,13 @@ def decode_chunk(
     first_position: int,
     first_tag_number: int,
     timestamp_us: int,
+    skip: int = 0,
+    take: int = CHUNK_EVENTS_MAX,
 ) -> list[Event]:
-    """The stored events of a chunk that an entry carries. The three numbers are those of its first event;
-    `first_tag_number` is 0 for a stream without a tag. Raises `Corrupt`."""
+    """Up to `take` events of a stored chunk, after the first `skip`. The three numbers are those of its
+    first event; `first_tag_number` is 0 for a stream without a tag. Raises `Corrupt`."""
     # The fields are listed explicitly: star-unpacking is a fifth slower, and this dominates a scan.
-    if chunk.count == 1:  # single events are common, and this path halves their cost
-        ((id_, type_, data, metadata, encoding),) = unpack_chunk(chunk)
-        return [
-            new_tuple(
-                Event,
-                (
-                    stream,
-                    first_version,
-                    partition,
-                    first_position,
-                    timestamp_us,
-                    id_,
-                    type_,
-                    data,
-                    metadata,
-                    encoding,
-                    first_tag_number,
-                ),
-            )
-        ]
+    rows = unpack_chunk(chunk)[skip : skip + take]
     ahead = first_position - first_version
     ahead_of_tag, has_tag = first_tag_number - first_version, first_tag_number > 0
     return [
@@ -208,7 +191,7 @@ def decode_chunk(
                 version + ahead_of_tag if has_tag else 0,
             ),
         )
-        for version, (id_, type_, data, metadata, encoding) in enumerate(unpack_chunk(chunk), first_version)
+        for version, (id_, type_, data, metadata, encoding) in enumerate(rows, first_version + skip)
     ]
 
 

@@ -304,32 +304,20 @@ class Entry(NativeStruct, eq=False, gc=False):
         ]
 
     def events_of(self, placed: PlacedPart) -> list[Event]:
-        """The events of one of its parts."""
-        return self.some_events(placed, 0, placed.part.count - 1)
-
-    def some_events(self, placed: PlacedPart, low: int, high: int) -> list[Event]:
-        """The events `low` to `high` (from 0, inclusive) of one of its parts. Only the chunks that hold
-        them are verified and unpacked. Raises `Corrupt`."""
-        part, position, at = placed.part, placed.first_position, placed.at
+        """The events of one of its parts. Raises `Corrupt`."""
+        part = placed.part
         found: list[Event] = []
-        first = 0
-        for head in part.chunks:
-            after = first + head.count
-            if after > low and first <= high:
-                events = decode_chunk(
-                    self.chunk(head, at),
-                    stream=part.stream,
-                    partition=self.partition,
-                    first_version=part.first_version + first,
-                    first_position=position + first,
-                    first_tag_number=part.first_tag_number and part.first_tag_number + first,
-                    timestamp_us=self.timestamp_us,
-                )
-                if low <= first and high >= after - 1:
-                    found += events
-                else:
-                    found += events[max(0, low - first) : high - first + 1]
-            first, at = after, at + head.stored_size
+        for chunk in self.chunks(placed):
+            first = len(found)
+            found += decode_chunk(
+                chunk,
+                stream=part.stream,
+                partition=self.partition,
+                first_version=part.first_version + first,
+                first_position=placed.first_position + first,
+                first_tag_number=part.first_tag_number and part.first_tag_number + first,
+                timestamp_us=self.timestamp_us,
+            )
         return found
 
     def payload(self) -> bytes:

@@ -115,7 +115,7 @@ class Run(NamedTuple):
     def events(self, partition: int) -> list[Event]:
         """The run's events, in ascending order."""
         stream, first_version, first_position, first_tag_number, timestamp_us, skip, take, chunk = self
-        found = decode_chunk(
+        return decode_chunk(
             chunk,
             stream=stream,
             partition=partition,
@@ -123,8 +123,9 @@ class Run(NamedTuple):
             first_position=first_position,
             first_tag_number=first_tag_number,
             timestamp_us=timestamp_us,
+            skip=skip,
+            take=take,
         )
-        return found if take == chunk.count else found[skip : skip + take]
 
 
 class CachedRuns(tuple[Run, ...]):
@@ -300,6 +301,16 @@ def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
         events = run.events(partition)
         found += events if forward else reversed(events)
     return found
+
+
+Page = StreamPage | PartitionPage | TagPage
+
+
+def newest_of(page: Page) -> int:
+    """The number of the newest event of a page's stream, tag or partition, as of the page."""
+    if isinstance(page, StreamPage):
+        return page.current_version
+    return page.last_number if isinstance(page, TagPage) else page.last_position
 
 
 def read_from(read: PageRead, number: int) -> PageRead:

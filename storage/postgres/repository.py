@@ -29,7 +29,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.queries import PartitionRead, StreamRead, StreamsRead, TagRead
+from allsource.storage.embedded.queries import StreamsRead
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
@@ -39,6 +39,7 @@ from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     DELETIONS,
     OWN,
@@ -230,57 +231,39 @@ class PostgresEventStreamRepository(EventStreamRepository):
             rows = await self._pool.fetch(_LAST_POSITION, partition)
         return int(rows[0][0]) if rows else 0
 
-    async def _read_stream(self, wanted: StreamRead) -> list[Event]:
-        """Raises `NotFound`, `Unavailable` or `Overloaded`."""
-        where = _Where()
-        where.add("stream_id = {}", wanted.stream)
-        where.begin("version", wanted.start, backward=wanted.backward)
-        where.period("version", None, wanted.until_us)
-        rows = await self._pool.fetch(
-            f"SELECT {EVENT_COLUMNS} FROM events {where}"
-            f" ORDER BY version {_order(wanted.backward)} {where.limit(wanted.most)}",
-            *where.arguments,
-        )
-        if not rows:
-            await self.get_stream_info(wanted.stream)
-        return events_of(rows)
-
-    async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
-        """Read a partition, filtering in the database."""
-        where = _Where()
-        where.add("partition_id = {}", wanted.partition)
-        if not wanted.records:
-            where.require(_IS_LISTED)
-        where.begin("position", wanted.start, backward=wanted.backward)
-        where.period("position", wanted.since_us, wanted.until_us)
-        order = _order(wanted.backward)
-        page = f"position {order} {where.limit(wanted.most)}"
-        if wanted.types is not None and len(wanted.types) <= MERGED_TYPES_MAX:
+    async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
+        """Read with one statement, which filters in the database. Raises `Unavailable` or `Overloaded`."""
+        where, order = _Where(), "ASC" if read.forward else "DESC"
+        if isinstance(read, ReadStream):
+            column = "version"
+            where.add("stream_id = {}", read.stream)
+            where.period(column, 0, read.until_us)
+        elif isinstance(read, ReadTag):
+            column = "tag_number"
+            where.add("tag = {}", read.tag)
+        else:
+            column = "position"
+            where.add("partition_id = {}", read.partition)
+            where.period(column, read.since_us, read.until_us)
+            if not records:
+                where.require(_IS_LISTED)
+        if start := read[1]:
+            where.add(f"{column} >= {{}}" if read.forward else f"{column} <= {{}}", start)
+        page = f"{column} {order} {where.limit(read.limit)}"
+        if column == "position" and 0 < len(read.types) <= MERGED_TYPES_MAX:
             source = f"""
-                unnest({where.bind(list(set(wanted.types)))}::text[]) AS wanted, LATERAL (
+                unnest({where.bind(list(set(read.types)))}::text[]) AS wanted, LATERAL (
                     SELECT * FROM events {where} AND event_type = ANY (ARRAY[wanted])
                     ORDER BY event_type {order}, {page}) AS found"""
         else:
-            if wanted.types is not None:
-                where.add("event_type = ANY ({}::text[])", list(wanted.types))
+            if read.types:
+                where.add("event_type = ANY ({}::text[])", list(read.types))
             source = f"events {where}"
         rows = await self._pool.fetch(
             f"SELECT {EVENT_COLUMNS} FROM {source} ORDER BY {page}", *where.arguments
         )
-        return events_of(rows)
-
-    async def _read_tag(self, wanted: TagRead) -> list[Event]:
-        """Read a tag, filtering in the database."""
-        where = _Where()
-        where.add("tag = {}", wanted.tag)
-        where.begin("tag_number", wanted.start, backward=wanted.backward)
-        if wanted.types is not None:
-            where.add("event_type = ANY ({}::text[])", list(wanted.types))
-        rows = await self._pool.fetch(
-            f"SELECT {EVENT_COLUMNS} FROM events {where}"
-            f" ORDER BY tag_number {_order(wanted.backward)} {where.limit(wanted.most)}",
-            *where.arguments,
-        )
+        if not rows and isinstance(read, ReadStream):
+            await self.get_stream_info(read.stream)
         return events_of(rows)
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
@@ -383,18 +366,13 @@ class _Where:
         """Add a condition, in which `{}` is the placeholder for `argument`."""
         self._conditions.append(condition.format(self.bind(argument)))
 
-    def begin(self, column: str, start: int | None, *, backward: bool) -> None:
-        """Start at this version or position. None adds no condition."""
-        if start is not None:
-            self.add(f"{column} <= {{}}" if backward else f"{column} >= {{}}", start)
-
-    def period(self, column: str, since_us: int | None, until_us: int | None) -> None:
-        """Restrict the versions or positions to the events of this period. None leaves an end open. The
+    def period(self, column: str, since_us: int, until_us: int) -> None:
+        """Restrict the versions or positions to the events of this period. 0 leaves an end open. The
         first condition must select the stream or the partition."""
         key = self._conditions[0]
-        if since_us is not None:
+        if since_us:
             self.add(f"{column} > {last_until(key, column, '< {}')}", as_datetime(since_us))
-        if until_us is not None:
+        if until_us:
             self.add(f"{column} <= {last_until(key, column, '<= {}')}", as_datetime(until_us))
 
     def limit(self, most: int) -> str:
@@ -403,7 +381,3 @@ class _Where:
 
     def __str__(self) -> str:
         return "WHERE " + " AND ".join(self._conditions)
-
-
-def _order(backward: bool) -> str:
-    return "DESC" if backward else "ASC"

@@ -35,7 +35,8 @@ class Store(Protocol):
 
 
 class RecentEntries:
-    """A read-through cache of committed entries, keyed by partition and log index."""
+    """A read-through cache of committed entries, keyed by partition and log index. With a `bytes_max` of 0,
+    it keeps none."""
 
     def __init__(self, store: Store, bytes_max: int = ENTRIES_BYTES_MAX) -> None:
         self._store = store
@@ -64,6 +65,10 @@ class RecentEntries:
 
         With `in_passing`, an entry is unlikely to be read again, and is cached only on its second fetch.
         """
+        if not self._entry_bytes_max:
+            entries = self._store.entries_at(partition, indexes)
+            self.fetched_bytes += sum([entry.memory_bytes for entry in entries])
+            return entries
         self._to_keep[partition] = KEPT_AFTER_A_READ
         recent = self._recent
         known = [recent[partition, index] for index in indexes]

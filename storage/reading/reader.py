@@ -11,12 +11,13 @@ from typing import Protocol
 
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import Removals, StreamInfo
-from allsource.storage.model.deletions import INTACT, DeletionViews, Records, listed
+from allsource.storage.model.deletions import INTACT, DeletionView, DeletionViews, Records, listed
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import StreamHead, TagHead
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import (
+    Page,
     PageRead,
     PartitionPage,
     ReadPartition,
@@ -54,7 +55,8 @@ class LogReader:
         self._log = log
         self._entries = entries
         self._limits = limits
-        self._last_positions: dict[int, tuple[int, int]] = {}
+        self.last_positions: dict[int, tuple[int, int]] = {}
+        """By partition: a log index, and its `last_position`. A caller who knows them saves a fetch."""
         self.deletions = DeletionViews(log)
         self._rereads = Rereads()
 
@@ -67,7 +69,7 @@ class LogReader:
         """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
         return self._entries.at(partition, range(first, last + 1))
 
-    def page(self, request: PageRead, partition: int, bound: int) -> StreamPage | PartitionPage | TagPage:
+    def page(self, request: PageRead, partition: int, bound: int) -> Page:
         """The page as of log index `bound`. Raises `NotFound`, `StreamDeleted` or `Corrupt`."""
         if isinstance(request, ReadStream):
             return self.read_stream(request, partition, bound)
@@ -109,7 +111,7 @@ class LogReader:
         is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
         if is_cacheable and (runs := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
             return new_tuple(StreamPage, (*info, first + limit if first + limit <= last else 0, True, runs))
-        axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, bound)
+        axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, deletions)
         if is_cacheable and limit:
             next_from = self._rereads.forward(page, axis, first, last)
         else:
@@ -123,7 +125,7 @@ class LogReader:
             next_from = _collect(
                 page, axis, request.forward, request.from_version, last, state.first_version
             )
-        return StreamPage(*info, next_from, request.forward, page.finish(state.first_version))
+        return new_tuple(StreamPage, (*info, next_from, request.forward, page.finish(state.first_version)))
 
     # -- a tag
 
@@ -131,7 +133,7 @@ class LogReader:
         """A page of a tag's events, which is empty if the tag has none."""
         axis = TagAxis(self._log, partition, request.tag)
         last = self._last_number(partition, request.tag, bound)
-        page = self._page(partition, request, bound)
+        page = self._page(partition, request, self.deletions.at(partition, bound))
         next_from = _collect(page, axis, request.forward, request.from_number, last)
         return TagPage(request.tag, partition, last, next_from, request.forward, page.finish())
 
@@ -165,7 +167,7 @@ class LogReader:
         """A page of the partition's events, forward or backward from a position."""
         partition, wanted = request.partition, request.from_position
         last = self.last_position(partition, bound)
-        page = self._page(partition, request, bound, request.prefix)
+        page = self._page(partition, request, self.deletions.at(partition, bound), request.prefix)
         scan = Scan(
             self._log,
             self._entries,
@@ -181,25 +183,31 @@ class LogReader:
             next_from = scan.backward(min(wanted or last, last))
         return PartitionPage(partition, last, next_from, request.forward, page.finish())
 
-    def _page(self, partition: int, request: PageRead, bound: int, prefix: str = "") -> RunsOfPage:
+    def _page(
+        self, partition: int, request: PageRead, deletions: DeletionView | None, prefix: str = ""
+    ) -> RunsOfPage:
         wanted = EVERYTHING
         if request.types or request.not_types or prefix:
             wanted = Filter(request.types, request.not_types, prefix)
-        has_holes = self._log.has_deletions
-        deletions = self.deletions.at(partition, bound) if has_holes else None
         return RunsOfPage(
-            self._entries, partition, self._limits, request.limit, wanted, deletions, has_holes
+            self._entries,
+            partition,
+            self._limits,
+            request.limit,
+            wanted,
+            deletions,
+            self._log.has_deletions,
         )
 
     def last_position(self, partition: int, bound: int) -> int:
         """Position of the newest event up to log index `bound`; 0 if there is none."""
         if bound == 0:
             return 0
-        known = self._last_positions.get(partition)
+        known = self.last_positions.get(partition)
         if known is not None and known[0] == bound:
             return known[1]
         position = self._entries.at(partition, [bound])[0].next_position - 1
-        self._last_positions[partition] = (bound, position)
+        self.last_positions[partition] = (bound, position)
         return position
 
 

@@ -33,16 +33,14 @@ class _CachedPage(NativeStruct, frozen=True):
     count: int
     size: int
     runs: CachedRuns
-
-    def memory_bytes(self) -> int:
-        return 2 * self.size + _RUN_BYTES * (len(self.runs) + 1)  # the chunks, and their encoding
+    memory_bytes: int
 
 
 class Rereads:
     """The last unfiltered forward page of each recently read stream."""
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
-        self._shown: Recent[str, _CachedPage] = Recent(bytes_max, _CachedPage.memory_bytes)
+        self._shown: Recent[str, _CachedPage] = Recent(bytes_max, _size_of)
         self._admission: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
 
@@ -67,12 +65,16 @@ class Rereads:
         next_from = page.forward(axis, first + known, last)
         count = events_left - page.events_left
         if count > known and not page.deleted and _ends_with_its_chunk(page.runs[-1]):
-            shown = _CachedPage(first, count, bytes_left - page.bytes_left, CachedRuns(page.runs))
-            size = shown.memory_bytes()
-            if size <= self._page_bytes_max and (known or self._admission.admits(axis.name, size)):
-                self._shown.put(axis.name, shown)
+            size = bytes_left - page.bytes_left
+            memory = 2 * size + _RUN_BYTES * (len(page.runs) + 1)  # the chunks, and their encoding
+            if memory <= self._page_bytes_max and (known or self._admission.admits(axis.name, memory)):
+                self._shown.put(axis.name, _CachedPage(first, count, size, CachedRuns(page.runs), memory))
         return next_from
 
 
 def _ends_with_its_chunk(run: Run) -> bool:
     return run.skip + run.take == run.chunk.count
+
+
+def _size_of(page: _CachedPage) -> int:
+    return page.memory_bytes

@@ -107,20 +107,19 @@ class RunsOfPage:
     """A page being built. It holds at most `limit` events, and skips the parts that `wanted` excludes."""
 
     __slots__ = (
-        "_bytes_left",
         "_deletions",
         "_entries",
-        "_events_left",
         "_fetched",
         "_fetched_bytes",
         "_partition",
         "_wanted",
         "_work_left",
+        "bytes_left",
         "deleted",
+        "events_left",
         "has_holes",
         "matches_all",
         "runs",
-        "wants",
     )
 
     def __init__(
@@ -141,29 +140,17 @@ class RunsOfPage:
         self._deletions = deletions
         self._entries = entries
         self._partition = partition
-        self._events_left = min(limit, limits.read_events_max)
-        self._bytes_left = limits.read_bytes_max
+        self.events_left = min(limit, limits.read_events_max)
+        self.bytes_left = limits.read_bytes_max
         self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
         self._wanted = wanted
-        self.wants = wanted.wants
-        """Whether a part passes the page's filter."""
         self.matches_all = wanted.matches_all
         self._fetched = self._fetched_bytes = 0
 
     @property
     def is_full(self) -> bool:
         """Whether the page has reached one of its limits."""
-        return self._events_left <= 0 or self._bytes_left <= 0 or self._work_left <= 0
-
-    @property
-    def events_left(self) -> int:
-        """How many more events fit."""
-        return self._events_left
-
-    @property
-    def bytes_left(self) -> int:
-        """How many more bytes fit."""
-        return self._bytes_left
+        return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
 
     def finish(self, first_version: int = 1) -> tuple[Run, ...]:
         """The runs of the response."""
@@ -172,10 +159,10 @@ class RunsOfPage:
         return tuple(self.runs)
 
     def covers(self, entry: Entry, placed: PlacedPart) -> bool:
-        """Like `wants`, with the notices that were asked for. A filler counts too, because it is unknown
-        what it held."""
+        """Like `Filter.wants`, with the notices that were asked for. A filler counts too, because it is
+        unknown what it held."""
         part = placed.part
-        return self.wants(part) or (
+        return self._wanted.wants(part) or (
             self.has_holes and (is_filler(part) or self._wanted.wants_notice(entry, placed))
         )
 
@@ -185,11 +172,11 @@ class RunsOfPage:
 
     def take_over(self, runs: Sequence[Run], count: int, size: int) -> bool:
         """Add an earlier page's runs, of `count` events and `size` bytes, if they all fit."""
-        if count > self._events_left or size > self._bytes_left:
+        if count > self.events_left or size > self.bytes_left:
             return False
         self.runs += runs
-        self._events_left -= count
-        self._bytes_left -= size
+        self.events_left -= count
+        self.bytes_left -= size
         return True
 
     # -- along an axis
@@ -198,24 +185,26 @@ class RunsOfPage:
         """Collect the events from `number` to `last`. Returns the next number to read, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number <= last and not self.is_full:
-            stop = min(last, number + self._events_left - 1) if self.matches_all else last
+            stop = min(last, number + self.events_left - 1) if self.matches_all else last
             slices = axis.slices(number, forward=True, slices_max=min(at_once, stop - number + 1))
             at_once = _SLICES_AT_ONCE
             before = number
             if self.has_holes:
                 number = self._pass_hole(number, min(slices[0][0], last + 1) if slices else number)
-            for entry, found in self._fetch([one for one in slices if one[0] <= stop]):
+            indexes = [one.index for one in slices if one[0] <= stop]
+            for entry, found in zip(self.fetch(indexes, self.matches_all), slices, strict=False):
                 first, count = found[0], found[1]
                 if first > number:
                     break
                 placed = _placed(axis, entry, found)
-                if self.wants(placed.part):
+                if self.matches_all or self._wanted.wants(placed.part):
                     number += self.add(entry, placed, number - first, count - 1)
                     if number < first + count:
                         return number
-                else:
+                elif self.events_left > 0 and self.bytes_left > 0:
                     number = first + count
-            _check_progress(axis, self._partition, before, number)
+            if number == before:
+                raise _not_indexed(axis, self._partition, number)
         return number if number <= last else 0
 
     def _pass_hole(self, number: int, end: int) -> int:
@@ -227,7 +216,7 @@ class RunsOfPage:
         """Collect events from `number` down to `lowest`. Returns the next number, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number >= lowest and not self.is_full:
-            stop = max(lowest, number - self._events_left + 1) if self.matches_all else lowest
+            stop = max(lowest, number - self.events_left + 1) if self.matches_all else lowest
             slices = axis.slices(number, forward=False, slices_max=min(at_once, number - stop + 1))
             at_once = _SLICES_AT_ONCE
             before = number
@@ -235,40 +224,37 @@ class RunsOfPage:
                 end = min(number + 1, slices[0][0] + slices[0][1] if slices else 1)
                 self._pass_hole(end, number + 1)
                 number = end - 1
-            for entry, found in self._fetch([one for one in slices if one[0] + one[1] > stop]):
+            indexes = [one.index for one in slices if one[0] + one[1] > stop]
+            for entry, found in zip(self.fetch(indexes, self.matches_all), slices, strict=False):
                 first = found[0]
                 if first + found[1] <= number:
                     break
                 placed = _placed(axis, entry, found)
-                if self.wants(placed.part):
+                if self._wanted.wants(placed.part):
                     number -= self.add_backward(entry, placed, number - first)
                     if number >= first:
                         return number
-                else:
+                elif self.events_left > 0 and self.bytes_left > 0:
                     number = first - 1
-            _check_progress(axis, self._partition, before, number)
+            if number == before:
+                raise _not_indexed(axis, self._partition, number)
         if number >= lowest:
             return number
         self.deleted = max(0, self.deleted - (lowest - 1 - number))  # the read ended at `lowest`
         return 0
 
-    def _fetch(
-        self, slices: Sequence[StreamSlice | TagSlice]
-    ) -> Iterator[tuple[Entry, StreamSlice | TagSlice]]:
-        """The slices with their entries, until the page is full."""
-        return zip(self.fetch([found.index for found in slices]), slices, strict=False)
-
-    def fetch(self, indexes: Sequence[int]) -> Iterator[Entry]:
+    def fetch(self, indexes: Sequence[int], are_needed: bool = False) -> Iterator[Entry]:
         """Yield the entries at these indexes until the page is full. An entry can have 200 bytes or 8 MB,
-        so each fetch takes only as many as are likely to fit."""
+        so each fetch takes only as many as are likely to fit. Unless the page is known to need them
+        all, the fetches start with one entry and double."""
         entries, partition = self._entries, self._partition
         at = 0
         while at < len(indexes) and not self.is_full:
             count = _ENTRIES_AT_FIRST
             if self._fetched:
-                budget = min(self._bytes_left, self._work_left)
-                count = budget * self._fetched // (self._fetched_bytes or 1)
-            some = indexes[at : at + max(1, min(_SLICES_AT_ONCE, count))]
+                budget = min(self.bytes_left, self._work_left)
+                count = max(1, min(_SLICES_AT_ONCE, budget * self._fetched // (self._fetched_bytes or 1)))
+            some = indexes[at : at + (count if are_needed else min(count, self._fetched + 1))]
             before = entries.fetched_bytes
             fetched = entries.at(partition, some, in_passing=True)
             cost = entries.fetched_bytes - before
@@ -288,9 +274,9 @@ class RunsOfPage:
         if self.has_holes and low < (dead := min(self._deleted_in(part), high + 1)):
             self.deleted += dead - low
             return dead - low + (self.add(entry, placed, dead, high) if dead <= high else 0)
-        if high - low + 1 == count <= self._events_left and len(part.chunks) == 1:  # the usual case
+        if high - low + 1 == count <= self.events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
-        high = min(high, low + self._events_left - 1)
+        high = min(high, low + self.events_left - 1)
         first = taken = 0
         for head in part.chunks:
             if first > high:
@@ -313,7 +299,7 @@ class RunsOfPage:
         if high < dead:
             self.deleted += high + 1
             return high + 1
-        low = max(dead, high - self._events_left + 1)
+        low = max(dead, high - self.events_left + 1)
         chunks: list[tuple[ChunkHead, int, int]] = []
         first = 0
         for head in part.chunks:
@@ -358,8 +344,8 @@ class RunsOfPage:
     ) -> bool:
         """Add a run from one chunk, which starts at event `first` of the part. False if it does not fit."""
         size = head.raw_size if head.raw_size > head.stored_size else head.stored_size
-        if self.runs and size > self._bytes_left:
-            self._bytes_left = 0
+        if self.runs and size > self.bytes_left:
+            self.bytes_left = 0
             return False
         chunk = entry.chunk(head, at)
         if self._deletions is not None:
@@ -376,8 +362,8 @@ class RunsOfPage:
             chunk,
         )
         self.runs.append(new_tuple(Run, fields))
-        self._bytes_left -= size
-        self._events_left -= take
+        self.bytes_left -= size
+        self.events_left -= take
         return True
 
 
@@ -395,9 +381,8 @@ def _placed(axis: Axis, entry: Entry, found: StreamSlice | TagSlice) -> PlacedPa
     )
 
 
-def _check_progress(axis: Axis, partition: int, before: int, after: int) -> None:
-    if before == after:
-        raise Corrupt(
-            f"partition {partition}: the index has no entry for number {before} of {axis.name!r}",
-            partition=partition,
-        )
+def _not_indexed(axis: Axis, partition: int, number: int) -> Corrupt:
+    return Corrupt(
+        f"partition {partition}: the index has no entry for number {number} of {axis.name!r}",
+        partition=partition,
+    )

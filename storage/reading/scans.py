@@ -15,6 +15,8 @@ from allsource.storage.reading.runs import RunsOfPage
 
 _BYTES_AT_FIRST = 128 << 10
 """Bytes of records in a page's first fetch. It is small, because the page may need only ten events."""
+_BYTES_MARGIN = 16 << 10
+"""Added to the estimate of a later fetch, so that a third one is rare."""
 _ENTRIES_AT_ONCE = 256
 """Entries per fetch when the filter may exclude most of them."""
 
@@ -62,21 +64,25 @@ class Scan:
             if index > bound:
                 return last + 1
             position = self._entry(index).first_position
-        bytes_max = _BYTES_AT_FIRST
+        bytes_max, fetched = _BYTES_AT_FIRST, 0
+        events, size = page.events_left, page.bytes_left
         while position <= last and index <= bound and not page.is_full:
             end = index + (page.events_left if page.matches_all else _ENTRIES_AT_ONCE)
             entries = self._log.entries(
                 self._partition, index, min(bound, end - 1), min(bytes_max, page.bytes_left)
             )
-            bytes_max = page.bytes_left
             for entry in entries:
                 if until_us and entry.timestamp_us > until_us:
                     return last + 1
                 page.looked_at(entry)
+                fetched += len(entry.record)
                 position = _add_entry(page, entry, position)
                 if page.is_full:
                     break  # type: ignore[unreachable, unused-ignore]
             index = entries[-1].index + 1
+            # An entry holds any number of events, so fetch what the entries so far predict.
+            filled = max(1 - page.events_left / events, 1 - page.bytes_left / size)
+            bytes_max = int(fetched * (1 - filled) / filled) + _BYTES_MARGIN if filled else size
         return position
 
     def backward(self, position: int) -> int:

@@ -458,28 +458,12 @@ def long_entry() -> tuple[Entry, PlacedPart]:
     return made, made.placed()[1]
 
 
-@pytest.mark.parametrize(
-    ("low", "high"),
-    [
-        (0, 599),
-        (0, 0),
-        (599, 599),
-        (255, 256),
-        (256, 256),
-        (256, 511),
-        (511, 512),
-        (300, 310),
-        (10, 590),
-        (0, 255),
-    ],
-)
-def test_a_range_of_events_matches_the_full_list(low: int, high: int) -> None:
+def test_the_events_of_a_part_are_numbered_across_its_chunks() -> None:
     made, placed = long_entry()
-    found = made.some_events(placed, low, high)
-    assert found == made.events_of(placed)[low : high + 1]
-    assert [event.version for event in found] == list(range(11 + low, 12 + high))
-    assert [event.position for event in found] == list(range(21 + low, 22 + high))
-    assert [event.tag_number for event in found] == list(range(101 + low, 102 + high))
+    found = made.events_of(placed)
+    assert [event.version for event in found] == list(range(11, 611))
+    assert [event.position for event in found] == list(range(21, 621))
+    assert [event.tag_number for event in found] == list(range(101, 701))
 
 
 def damaged(made: Entry, at: int) -> Entry:
@@ -488,23 +472,17 @@ def damaged(made: Entry, at: int) -> Entry:
     return decode_entry(bytes(record), whole=False)
 
 
-@pytest.mark.parametrize(
-    ("low", "high", "touches"),
-    [(0, 10, {0}), (255, 255, {0}), (256, 256, {1}), (300, 511, {1}), (512, 599, {2}), (255, 256, {0, 1})],
-)
-def test_only_the_chunks_that_are_needed_are_touched(low: int, high: int, touches: set[int]) -> None:
+def test_a_damaged_chunk_fails_only_when_it_is_read() -> None:
     made, placed = long_entry()
     at = placed.at
-    for number, head in enumerate(placed.part.chunks):
+    for head in placed.part.chunks:
         read = damaged(made, at + head.stored_size // 2)
         with pytest.raises(Corrupt, match=r"a chunk of 'a\{t\}' fails its CRC"):
             decode_entry(read.record)
-        if number in touches:
-            with pytest.raises(Corrupt, match="log record 3/9: a chunk fails its CRC") as caught:
-                read.some_events(read.placed()[1], low, high)
-            assert caught.value.details == {"partition": 3}
-        else:
-            assert read.some_events(read.placed()[1], low, high) == made.some_events(placed, low, high)
+        with pytest.raises(Corrupt, match="log record 3/9: a chunk fails its CRC") as caught:
+            read.events_of(read.placed()[1])
+        assert caught.value.details == {"partition": 3}
+        assert read.events_of(read.placed()[0]) == made.events_of(made.placed()[0])
         at += head.stored_size
 
 
