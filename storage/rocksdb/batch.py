@@ -119,7 +119,6 @@ class BatchBuilder:
             assert entry.first_index == last_index + 1, f"entry {partition}/{index} after {last_index}"
             assert entry.partition == partition, f"entry of partition {entry.partition}"
             assert entry.first_position == position, f"position {entry.first_position}, not {position}"
-            put(keys.entry_key(partition, index), entry.record, self._events)
             if entry.term != last_term or last_index == 0:
                 put(keys.term_key(partition, last_index + 1), keys.pack_u64(entry.term), self._meta)
             if entry.kind == CONFIG:
@@ -128,6 +127,8 @@ class BatchBuilder:
                 self.needs_deletions = True
             if entry.appends:
                 self._index(prefix, entry)
+            # Last, because a put after a large record makes the batch grow, which copies the record.
+            put(keys.entry_key(partition, index), entry.record, self._events)
             last_index, last_term, position = index, entry.term, position + entry.count
         return Tail(last_index, last_term, position, entries[-1].timestamp_us)
 

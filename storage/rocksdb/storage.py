@@ -66,6 +66,7 @@ from allsource.storage.rocksdb.metrics import figures
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.padding import Padding
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reclaim import Reclaimer
@@ -126,6 +127,7 @@ class RocksStorage:
         except BaseException:
             self._directory.release()
             raise
+        self._padding = Padding(self._database.path)
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
@@ -255,6 +257,7 @@ class RocksStorage:
             self.has_deletions = True
 
     def _commit(self, batch: Batch) -> None:
+        size = batch.size_in_bytes()
         try:
             self._database.write(batch)
         except Exception as error:
@@ -262,6 +265,8 @@ class RocksStorage:
                 self._fault = disk_ran_full(self.path)
                 raise self._fault from error
             raise
+        if self._fsync:
+            self._padding.wrote(size)
 
     @named_faults
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:

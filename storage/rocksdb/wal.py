@@ -23,9 +23,10 @@ from typing import BinaryIO, NamedTuple
 
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 
-_BLOCK_BYTES = 32 << 10
+BLOCK_BYTES = 32 << 10
 _FRAGMENT = struct.Struct("<IHB")
 """Checksum, length and type."""
+FRAGMENT_HEADER_BYTES = _FRAGMENT.size
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 _BATCH = struct.Struct("<QI")
 """The start of a record in a log file: its first sequence number, and how many it uses."""
@@ -55,14 +56,18 @@ class _Manifest(NamedTuple):
     last_sequence: int
 
 
+def log_files(database: Path) -> list[tuple[int, Path]]:
+    """The write-ahead log files with their numbers, oldest first."""
+    return sorted((int(path.stem), path) for path in database.glob("*.log") if path.stem.isdigit())
+
+
 def check_logs(database: Path, synced: int) -> Replay:
     """Raise `Corrupt` if a log file with durable writes is missing or short. Changes no file.
 
     `synced` is the sequence number up to which the database is known to be durable.
     """
     manifest = _read_manifest(database)
-    numbered = ((int(path.stem), path) for path in database.glob("*.log") if path.stem.isdigit())
-    logs = sorted(log for log in numbered if log[0] >= manifest.oldest_log)
+    logs = [log for log in log_files(database) if log[0] >= manifest.oldest_log]
     # A flush names the log file that it starts. A recovery names only a lower bound; it creates its log
     # file immediately before its MANIFEST.
     if logs:
@@ -146,7 +151,7 @@ def _sequences(log: Path) -> range:
         first = next(_batches(file, 0), None)
         if first is None:
             return range(0)
-        blocks, tail = os.fstat(file.fileno()).st_size // _BLOCK_BYTES, 1
+        blocks, tail = os.fstat(file.fileno()).st_size // BLOCK_BYTES, 1
         while not (last := list(_batches(file, max(blocks - tail, 0)))):
             tail *= 2
     return range(first.start, max(first.stop, *(batch.stop for batch in last)))
@@ -161,10 +166,10 @@ def _batches(file: BinaryIO, block: int) -> Iterator[range]:
 
 
 def _records(file: BinaryIO, block: int) -> Iterator[bytes]:
-    """The complete records that start in this block or later, up to the first malformed fragment."""
-    file.seek(block * _BLOCK_BYTES)
+    """The complete records that start in this block or later, up to padding or a malformed fragment."""
+    file.seek(block * BLOCK_BYTES)
     fragments: list[bytes] = []
-    while raw := file.read(_BLOCK_BYTES):
+    while raw := file.read(BLOCK_BYTES):
         at = 0
         while at + _FRAGMENT.size <= len(raw):
             _, length, kind = _FRAGMENT.unpack_from(raw, at)

@@ -23,7 +23,7 @@ from allsource.storage.rocksdb.storage import RocksStorage
 from tests.releases.builds import FORMAT_2, build_of
 from tests.storage.contract import PARTITIONS, check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import copy_while_open, open_rocks
+from tests.storage.rocksdb.test_rocksdb import copy_while_open, logged_bytes, open_rocks, record_ends
 
 ROUNDS = 4
 STREAMS = [f"order-{number}" for number in range(3)]
@@ -154,7 +154,8 @@ async def test_no_lost_or_truncated_file_loses_data_silently(written, tmp_path, 
     files = sorted(source.glob(kind))
     assert files
     for file in files:
-        for size in {None, 0, file.stat().st_size // 2}:
+        used = logged_bytes(file) if file.suffix == ".log" else file.stat().st_size
+        for size in {None, 0, used // 2}:
             print(file.name, size)
             path = damaged_copy(source, tmp_path / "data", file, size)
             outcome = await repository_outcome(path) if ending == "repository" else node_outcome(path)
@@ -162,21 +163,12 @@ async def test_no_lost_or_truncated_file_loses_data_silently(written, tmp_path, 
             assert outcome == "refused" or kind not in REQUIRED
 
 
-def record_ends(file: Path) -> list[int]:
-    """Where a small log file can be cut without leaving a partial record, which RocksDB would notice."""
-    raw, ends = file.read_bytes(), [0]
-    assert len(raw) < 32 << 10
-    while ends[-1] < len(raw):
-        ends.append(ends[-1] + 7 + int.from_bytes(raw[ends[-1] + 4 : ends[-1] + 6], "little"))
-    return ends[:-1]
-
-
 @pytest.mark.parametrize("kind", ["db/*.log", "db/MANIFEST-*"])
 @pytest.mark.parametrize("ending", ["flushed", "closed", FORMAT_2])
 def test_a_file_that_ends_between_two_records(written, tmp_path, ending, kind) -> None:
     source = written(ending)
     for file in source.glob(kind):
-        for size in record_ends(file):
+        for size in record_ends(file)[:-1]:  # RocksDB would notice a partial record
             print(file.name, size)
             outcome = node_outcome(damaged_copy(source, tmp_path / "data", file, size))
             assert outcome == "refused" or kind != "db/*.log"

@@ -33,6 +33,7 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage, claim_and_open
+from allsource.storage.rocksdb.wal import BLOCK_BYTES
 from tests.storage.contract import DROPPED, PARTITIONS, Backend, StorageContract, check_equal
 from tests.storage.logs import LogModel, part
 from tests.storage.scavenge_contract import ScavengeContract
@@ -51,11 +52,33 @@ def open_rocks(path: Path, **changed: object) -> RocksStorage:
     return claim_and_open(path, partitions=wanted.pop("partition_count"), **wanted)
 
 
+def record_ends(file: Path) -> list[int]:
+    """0 and the end of each fragment in a write-ahead log or a MANIFEST. Padding is no fragment."""
+    raw, ends = file.read_bytes(), [0]
+    while True:
+        left = -ends[-1] % BLOCK_BYTES
+        at = ends[-1] + (left if left < 7 else 0)
+        if not any(raw[at : at + 7]):
+            return ends
+        ends.append(at + 7 + int.from_bytes(raw[at + 4 : at + 6], "little"))
+
+
+def logged_bytes(file: Path) -> int:
+    return record_ends(file)[-1]
+
+
+def erase(file: Path, start: int, stop: int) -> None:
+    """What a power cut leaves of writes that replaced padding."""
+    with file.open("r+b") as opened:
+        opened.seek(start)
+        opened.write(bytes(stop - start))
+
+
 def wal_sizes(path: Path) -> dict[str, int]:
     sizes = {}
     for log in (path / "db").glob("*.log"):
         with suppress(FileNotFoundError):  # RocksDB removes old ones in the background
-            sizes[log.name] = log.stat().st_size
+            sizes[log.name] = logged_bytes(log)
     return sizes
 
 
@@ -90,7 +113,8 @@ def copy_while_open(storage: RocksStorage, source: Path, target: Path) -> None:
 
 
 class RocksBackend:
-    """Simulates a crash by copying the files and truncating the log anywhere after the synced part."""
+    """Simulates a crash by copying the files and ending the log anywhere after the synced part, with or
+    without padding."""
 
     def __init__(self, root: Path) -> None:
         self._paths = (root / f"data{n}" for n in count())
@@ -107,7 +131,9 @@ class RocksBackend:
         copy_while_open(storage, self._path, left)
         storage.close()
         for name, size in wal_sizes(left).items():
-            os.truncate(left / "db" / name, random.randint(self._synced.get(name, 0), size))
+            end = random.randint(self._synced.get(name, 0), size)
+            os.truncate(left / "db" / name, end)
+            os.truncate(left / "db" / name, end + random.choice((0, -end % BLOCK_BYTES)))
         self._path = left
         return self.open()
 
@@ -157,7 +183,7 @@ def filled(path: Path, entries: int = 60, *, unsynced: int = 0) -> LogModel:
 
 
 def wal(path: Path) -> Path:
-    return max((path / "db").glob("*.log"), key=lambda log: log.stat().st_size)
+    return max((path / "db").glob("*.log"), key=logged_bytes)
 
 
 def flip(file: Path, at: int) -> None:
@@ -167,10 +193,15 @@ def flip(file: Path, at: int) -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 7, 100, 800])
-def test_an_unacknowledged_torn_tail_is_truncated(tmp_path: Path, lost: int) -> None:
+@pytest.mark.parametrize("is_padded", [False, True])
+def test_an_unacknowledged_torn_tail_is_truncated(tmp_path: Path, lost: int, is_padded: bool) -> None:
     path = tmp_path / "data"
     log = filled(path, 60, unsynced=3)
-    os.truncate(wal(path), wal(path).stat().st_size - lost)
+    end = logged_bytes(wal(path))
+    if is_padded:  # a record may end with zeros, which cannot be lost
+        erase(wal(path), len(wal(path).read_bytes().rstrip(b"\0")) - lost, end)
+    else:
+        os.truncate(wal(path), end - lost)
     storage = open_rocks(path)
     log.cut(storage.load(0).last_index + 1)
     assert 60 <= len(log.entries) < 63
@@ -209,7 +240,8 @@ def test_a_killed_store_opens_where_files_cannot_be_linked(
 def test_garbage_after_the_synced_part_is_truncated(tmp_path: Path) -> None:
     path = tmp_path / "data"
     log = filled(path)
-    with wal(path).open("ab") as file:
+    with wal(path).open("r+b") as file:
+        file.seek(logged_bytes(wal(path)))
         file.write(Random(1).randbytes(5000))
     storage = open_rocks(path)
     check_equal(storage, [log])
@@ -219,7 +251,7 @@ def test_garbage_after_the_synced_part_is_truncated(tmp_path: Path) -> None:
 def test_an_unacknowledged_corrupt_record_is_truncated(tmp_path: Path) -> None:
     path = tmp_path / "data"
     log = filled(path, unsynced=1)
-    flip(wal(path), wal(path).stat().st_size - 30)
+    flip(wal(path), logged_bytes(wal(path)) - 30)
     storage = open_rocks(path)
     log.cut(61)
     check_equal(storage, [log])
@@ -231,7 +263,7 @@ def test_a_flipped_bit_in_what_was_synced_is_corruption(tmp_path: Path, where: f
     path = tmp_path / "data"
     filled(path)
     log_file = wal(path)
-    flip(log_file, int(log_file.stat().st_size * where))
+    flip(log_file, int(logged_bytes(log_file) * where))
     damaged = log_file.read_bytes()
     for _ in range(2):  # it is still rejected, and the evidence is kept
         with pytest.raises(Corrupt, match=r"synced up to .*allsource cluster replace"):
