@@ -265,6 +265,7 @@ class EventStreamRepository(ABC):
             partition = partition_of_tag(request.parts[0].stream, self.partition_count)
         # An embedded store has no system streams; `append_part` has warned about a reserved name.
         checked = check_append(request, self._limits, own=True, events=events)
+        del events  # already packed; the garbage collector need not scan them during the sync
         if IN_BATCH_HANDLER.get() and request.parts:
 
             async def send(rest: AppendRequest) -> AppendResult:

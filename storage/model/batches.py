@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, compress, islice, repeat
-from operator import itemgetter
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar, overload
 from uuid import UUID
 
@@ -165,13 +164,12 @@ class Origin(NamedTuple):
 
 
 class StoredBatch(EventBatch):
-    """Stored events as columns, with a column for each field of `Event`. `types` and `data` are built at
-    once, and the other columns on first use.
+    """Stored events as columns, with a column for each field of `Event`. The columns that
+    `EventBatch` lacks are built on first use.
 
     Appending it copies the events with their ids. Erased events stay erased.
     """
 
-    _rows: Sequence[PackedEvent]
     _find_origins: Callable[[], Sequence[Origin]]
 
     _COLUMNS = (
@@ -180,27 +178,17 @@ class StoredBatch(EventBatch):
         "tag_numbers",
     )
 
-    def __init__(self, rows: Sequence[PackedEvent], origins: Callable[[], Sequence[Origin]]) -> None:
-        """`origins` describes the `rows` in their order. It is called if a column needs it."""
-        vars(self).update(_rows=rows, _find_origins=origins)
-        vars(self).update(types=self._field(1), data=self._field(2))
+    def __init__(self, fields: tuple[Any, ...], origins: Callable[[], Sequence[Origin]]) -> None:
+        """`fields` holds the fields of all packed events, one event after the other. `origins` describes
+        the same events, and is called if a column needs it."""
+        names = EventBatch._COLUMNS
+        vars(self).update({name: fields[at :: len(names)] for at, name in enumerate(names)})
+        vars(self).update(_find_origins=origins)
 
     @classmethod
     def of_events(cls, events: Sequence[Event]) -> StoredBatch:
         """The columns of events that a read or a subscription has returned."""
         return cls._of_columns(zip(*events, strict=True) if events else repeat(()))
-
-    @cached_property
-    def ids(self) -> tuple[bytes, ...]:  # type: ignore[override]
-        return self._field(0)
-
-    @cached_property
-    def metadata(self) -> tuple[bytes, ...]:  # type: ignore[override]
-        return self._field(3)
-
-    @cached_property
-    def encodings(self) -> tuple[int, ...]:  # type: ignore[override]
-        return self._field(4)
 
     @cached_property
     def erased(self) -> tuple[bool, ...]:
@@ -241,9 +229,6 @@ class StoredBatch(EventBatch):
     @cached_property
     def _origins(self) -> Sequence[Origin]:
         return self._find_origins()
-
-    def _field(self, number: int) -> tuple[Any, ...]:
-        return tuple(map(itemgetter(number), self._rows))
 
     def _spread(self, values: Callable[[Origin], Iterable[_Value]]) -> tuple[_Value, ...]:
         return tuple(chain.from_iterable(map(values, self._origins)))

@@ -227,11 +227,11 @@ class PartitionPage(NamedTuple):
         """The same events as columns, without an object for each event."""
         if not self.forward:
             return StoredBatch.of_events(self.events())
-        rows: list[PackedEvent] = []
+        fields: list[object] = []  # flat, because the garbage collector would scan each row
         for _, _, _, _, _, skip, take, chunk in self.runs:
-            found = unpack_chunk(chunk)
-            rows += found if take == len(found) else found[skip : skip + take]
-        return StoredBatch(rows, partial(_origins, self.runs, self.partition))
+            for row in unpack_chunk(chunk)[skip : skip + take]:
+                fields += row
+        return StoredBatch(tuple(fields), partial(_origins, self.runs, self.partition))
 
     @property
     def chunks(self) -> tuple[Run, ...]:
