@@ -14,6 +14,8 @@ import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.cluster.budgets.fair_share import FairShares
+from allsource.cluster.budgets.request_inbox import RequestInbox
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.requests import Pong, Request, Result
 from allsource.config.admin_key import CLOCK_SKEW_MAX_S, signed_headers
 from allsource.config.schema import Limits
@@ -62,21 +64,16 @@ def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
 
 
 class Connection:
-    """The parts of a client connection that `NativeHandler` needs."""
+    """The parts of a client connection that its `RequestInbox` needs for a response."""
 
     closing = False
-    origin = ""
 
     def __init__(self, user: str) -> None:
-        self.user = user
+        self.caller = RequestInbox(cast(Any, self), TimeSlices(id, int, 1), None)
+        self.caller.user = user
         self.told: list[Result | AllsourceError] = []
 
-    def accepts_responses(self) -> bool:
-        return True
-
-    def release_slots(self, more: int) -> None: ...
-
-    def reply(self, request_id: int, result: Result | AllsourceError) -> None:
+    def answer(self, request_id: int, result: Result | AllsourceError) -> None:
         self.told.append(result)
 
 
@@ -99,7 +96,7 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
     for name in users:
         behind, connection, counted = Served(), Connection(name), list[AllsourceError]()
         entrance = NativeHandler(cast(Participation, behind), Admission(refused=counted.append), users.get)
-        entrance.requests(cast(Any, connection), [(1, 100, row.asked)], 0, False)
+        entrance.requests(connection.caller, [(1, 100, row.asked)], 0, False)
         [answer] = connection.told
         assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
         assert behind.seen == ([] if isinstance(answer, AccessDenied) else [row.asked])
@@ -111,7 +108,7 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
 def test_the_client_secret_allows_every_native_request(row: Row) -> None:
     behind = Served()
     NativeHandler(cast(Participation, behind), Admission()).requests(
-        cast(Any, Connection("")), [(1, 100, row.asked)], 0, False
+        Connection("").caller, [(1, 100, row.asked)], 0, False
     )
     assert behind.seen == [row.asked]
 
@@ -120,7 +117,7 @@ def test_a_removed_user_may_do_nothing() -> None:
     """The user's connection is closed, and requests that had already arrived on it are not served."""
     behind, connection = Served(), Connection("reader")
     NativeHandler(cast(Participation, behind), Admission(), lambda name: None).requests(
-        cast(Any, connection), [(1, 100, REQUESTS[0].asked)], 0, False
+        connection.caller, [(1, 100, REQUESTS[0].asked)], 0, False
     )
     assert isinstance(connection.told[0], AccessDenied)
     assert behind.seen == []
