@@ -52,7 +52,7 @@ def _hand_overs_on_slow_disks() -> Plan:
     too."""
     plan = _small(16, nodes=5, replication_factor=5, skew=(1.0,) * 5, minority="crash")
     suspicion_us = plan.consensus.suspicion_us
-    return replace(plan, seed=3, duration_us=4 * suspicion_us, disk=DiskPlan(suspicion_us // 6, 1000))
+    return replace(plan, seed=2, duration_us=4 * suspicion_us, disk=DiskPlan(suspicion_us // 6, 1000))
 
 
 @pytest.mark.parametrize(
