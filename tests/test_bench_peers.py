@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from unittest.mock import Mock
 from xml.etree import ElementTree
 
 import pytest
 
 from allsource.cli.bench.events import Events
 from scripts.benchmarks.peers import command, report, workloads
-from scripts.benchmarks.peers.redis import is_replicated
+from scripts.benchmarks.peers.redis import Connection
 from scripts.benchmarks.peers.report import BEGIN, END, Results
 from scripts.benchmarks.peers.system import Conflict, System
 from scripts.benchmarks.peers.workloads import WORKLOADS, WrongResult
@@ -120,11 +121,21 @@ async def test_rounds_rotate_and_a_failure_is_reported_without_ending_the_run():
 
 
 @pytest.mark.parametrize(
-    ("reply", "expected"),
-    [(1, True), (0, False), ([1, 2], True), ([1, 0], False), ([0, 2], False), (ValueError(), False)],
+    ("reply", "confirmed"), [(b":1", True), (b":2", True), (b":0", False), (b"-ERR", False)]
 )
-def test_redis_must_confirm_a_majority(reply, expected):
-    assert is_replicated(reply) is expected
+async def test_a_pipeline_of_redis_appends_waits_for_a_replica(reply, confirmed):
+    pytest.importorskip("hiredis")
+    connection = Connection(shared=True)
+    connection.connection_made(transport := Mock(is_closing=lambda: False))
+    calls = [connection.call(("INCR", "key"), writes=True) for _ in range(2)]
+    await asyncio.sleep(0)
+    ((sent,),) = [call.args for call in transport.write.call_args_list]
+    assert (sent.count(b"INCR"), sent.count(b"WAIT")) == (2, 1)
+    connection.data_received(b":7\r\n:8\r\n")
+    assert not any(call.done() for call in calls)
+    connection.data_received(reply + b"\r\n")
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert (results == [7, 8]) if confirmed else all(isinstance(one, RuntimeError) for one in results)
 
 
 RESULTS = [

@@ -44,22 +44,23 @@ _SETTINGS = {
     "repl-diskless-sync-delay": "0",
     "client-output-buffer-limit": "replica 0 0 0",
 }
-_WAIT_MS = 30_000
+_WAIT = ("WAIT", 1, 30_000)
+"""Not `WAITAOF`: in Redis 8.8 it takes a second for each append of a lone writer."""
 _SCAN_KEYS = 50
 
 Command = tuple[str | bytes | int, ...]
 
 
 class Connection(asyncio.Protocol):
-    """Sends the queued commands as one pipeline, followed by one `wait` if any of them writes. Commands
+    """Sends the queued commands as one pipeline, followed by one `WAIT` if any of them writes. Commands
     that are queued before the last response arrives form the next pipeline."""
 
-    def __init__(self, wait: Command, shared: bool) -> None:
+    def __init__(self, shared: bool) -> None:
         """If it is `shared`, the connection sends only after the other tasks have had a chance to queue."""
         import hiredis
 
         self._pack, self._reader = hiredis.pack_command, hiredis.Reader()
-        self._wait, self._shared = self._pack(wait), shared
+        self._wait, self._shared = self._pack(_WAIT), shared
         self._loop = asyncio.get_running_loop()
         self._commands: list[bytes] = []
         self._queued: list[asyncio.Future[Any]] = []
@@ -95,8 +96,10 @@ class Connection(asyncio.Protocol):
         if len(self._replies) < len(self._sent) + self._waits:
             return
         sent, replies, self._sent, self._replies = self._sent, self._replies, [], []
-        if self._waits and not is_replicated(acknowledged := replies.pop()):
-            replies = [RuntimeError(f"no majority has the append: {acknowledged}")] * len(sent)
+        if self._waits and (replicas := replies.pop()) not in range(1, SERVERS):
+            replies = [RuntimeError(f"no replica confirmed the append: WAIT returned {replicas}")] * len(
+                sent
+            )
         _resolve(sent, replies)
         if self._queued:
             self._loop.call_soon(self._send)
@@ -104,11 +107,6 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         waiting = self._sent + self._queued
         _resolve(waiting, [ConnectionError("Redis closed the connection")] * len(waiting))
-
-
-def is_replicated(reply: int | list[int] | Exception) -> bool:
-    """Whether the reply to `WAIT` (replicas) or `WAITAOF` (primary, replicas) confirms a majority."""
-    return not isinstance(reply, Exception) and all(reply if isinstance(reply, list) else [reply])
 
 
 def _resolve(futures: list[asyncio.Future[Any]], replies: list[Any]) -> None:
@@ -128,17 +126,12 @@ class Redis(System):
         )
         require_library("hiredis", "hiredis")
         major, minor = version_of(self._program)
-        if (major, minor) >= (7, 2):
-            self._wait: Command = ("WAITAOF", 1, 1, _WAIT_MS)
-            waits = "`WAITAOF 1 1`, which confirms an fsync on the primary and on one replica"
-        else:
-            self._wait = ("WAIT", 1, _WAIT_MS)
-            waits = "`WAIT 1`, which confirms receipt by one replica (`WAITAOF` needs 7.2)"
         self.description = (
             f"Version {major}.{minor}, a primary and two replicas with `appendfsync always`. A Lua script"
-            f" checks the version and adds the events. The same round trip carries {waits}. Each worker has"
-            " a connection, on hiredis. All data is in memory. The primary serves reads without a quorum"
-            " check, and retries are not deduplicated. Failover needs Sentinel."
+            " checks the version and adds the events. The same round trip carries `WAIT 1`, which promises"
+            " that one replica has received the append, but not its fsync. Each worker has a connection, on"
+            " hiredis. All data is in memory. The primary serves reads without a quorum check, and retries"
+            " are not deduplicated. Failover needs Sentinel."
         )
 
     async def start(self, directory: Path, stack: AsyncExitStack) -> None:
@@ -163,7 +156,7 @@ class Redis(System):
 
     async def _connect(self, *, shared: bool) -> Connection:
         transport, connection = await asyncio.get_running_loop().create_connection(
-            lambda: Connection(self._wait, shared), LOOPBACK, self._port
+            lambda: Connection(shared), LOOPBACK, self._port
         )
         self._stack.callback(transport.abort)
         return connection
