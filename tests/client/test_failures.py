@@ -448,6 +448,23 @@ async def test_a_cancelled_call_leaves_no_trace(ready: Client, cluster: FakeClus
     await until(lambda: ready._inflight.calls == 0)
 
 
+async def test_a_frame_of_mixed_results_releases_each_call_once(
+    ready: Client, cluster: FakeCluster
+) -> None:
+    held: list[Any] = []
+    cluster.owner_of(partition_of("s")).service.meet = swallow(held)
+    calls = [asyncio.create_task(ready.append("s", NewEvent.json("T", "x" * n))) for n in range(4)]
+    await until(lambda: len(held) == 4)
+    calls[1].cancel()
+    for number, (request, reply) in enumerate(held):
+        reply(WrongExpectedVersion("s", 0, 2) if number == 2 else cluster.store.append(request))
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    kinds = [AppendResult, asyncio.CancelledError, WrongExpectedVersion, AppendResult]
+    assert [type(outcome) for outcome in outcomes] == kinds
+    await until(lambda: ready._inflight.calls == 0)
+    assert ready._inflight.bytes == 0
+
+
 # -- how often a call is sent
 
 
