@@ -194,3 +194,19 @@ def test_a_stream_and_a_tag_without_some_types(forward: bool) -> None:
         tag = log.tag(4, tag="t", forward=forward, **asked)
         assert [event.version for event in stream.events()] == in_order
         assert [event.tag_number for event in tag.events()] == in_order
+
+
+def test_a_forward_page_fetches_few_more_entries_than_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = Log()
+    for _ in range(100):
+        log.append(("a", 100), size=200)
+    fetched, entries = [], log.storage.entries
+
+    def counted(partition: int, first: int, last: int, bytes_max: int) -> list:
+        found = entries(partition, first, last, bytes_max)
+        fetched.extend(found)
+        return found
+
+    monkeypatch.setattr(log.storage, "entries", counted)
+    assert log.partition(log.index, limit=2000).events() == log.events[:2000]
+    assert 20 <= len(fetched) <= 22
