@@ -35,8 +35,8 @@ class GroupSync:
         self._sync_now = storage.sync if storage.sync_is_short else None
         self._number = 0
         """The sequence number of the newest group."""
-        self._waiting: dict[int, asyncio.Future[None]] = {}
-        """A future for each group whose writes are not yet durable, by sequence number."""
+        self._waiting: dict[int, asyncio.Event] = {}
+        """An event for each group whose writes are not yet durable, by sequence number."""
         self._is_open = False
         """Whether writers can still join the newest group. It closes when this loop iteration ends."""
         self.failure: BaseException | None = None
@@ -69,10 +69,11 @@ class GroupSync:
         if not self._is_open:
             self._is_open = True
             self._number += 1
-            self._waiting[self._number] = self._loop.create_future()
+            self._waiting[self._number] = asyncio.Event()
             self._loop.call_soon(self._request)
-        # Cancelling one writer must not cancel the future that the others await.
-        await asyncio.shield(self._waiting[self._number])
+        await self._waiting[self._number].wait()
+        if self.failure is not None:
+            raise _lost(self.failure)
 
     def _request(self) -> None:
         self._is_open = False
@@ -80,7 +81,7 @@ class GroupSync:
 
     def _done(self, number: int, _took_us: int) -> None:
         for group in [group for group in self._waiting if group <= number]:
-            self._waiting.pop(group).set_result(None)
+            self._waiting.pop(group).set()
 
     def _failed(self, error: BaseException) -> None:
         """Called in the sync thread."""
@@ -89,16 +90,13 @@ class GroupSync:
 
     def _give_up(self, error: BaseException) -> None:
         self.failure = error
-        waiting, self._waiting = self._waiting, {}
-        for group in waiting.values():
-            group.set_exception(_lost(error))
-            group.exception()  # mark it as retrieved: all its writers may have been cancelled
+        self._done(self._number, 0)
 
     async def close(self) -> None:
         """Wait for the requested syncs, then stop the thread."""
         try:
             while self._waiting:
-                await asyncio.wait(self._waiting.values())
+                await self._waiting[self._number].wait()
         finally:
             self._thread.stop()
 
