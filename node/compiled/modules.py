@@ -10,8 +10,7 @@ mypyc trusts annotations and enforces them at run time. So in these modules:
 - A type alias inside a function is never assigned. Define it in the module.
 - Instances cannot be weakly referenced.
 - A generator expression is evaluated eagerly, as a list.
-- A `list.extend` that raises keeps nothing. `node.requests.queue` relies on the opposite, so it is not
-  compiled.
+- A `list.extend` that raises keeps nothing.
 - Functions, methods and constants cannot be patched, and only the classes in `OPEN` can be subclassed. A
   constant that the simulation varies has an annotation, which keeps it a variable.
 - Compiled code never releases the GIL by itself. Other threads run only during interpreted code or a system
@@ -37,7 +36,7 @@ _BY_FOLDER = {
     "node.native": "handler",
     "node.observe": "histogram instruments metrics",
     "node.replica": "driver member",
-    "node.requests": "context service",
+    "node.requests": "context queue service",
     "node.requests.read": "long_polls pages reads",
     "node.requests.routing": "parking retries",
     "node.requests.write": "batcher log_view pending responder service_rate",
@@ -52,7 +51,12 @@ MODULES = frozenset(
 LIBRARY = "allsource_compiled"
 """mypyc puts all code into one module, with this name and the suffix `__mypyc`."""
 
-OPEN = frozenset({"allsource.cluster.sockets.connection.Connection"})
+OPEN = frozenset(
+    {
+        "allsource.cluster.sockets.connection.Connection",
+        "allsource.cluster.consensus.environment.Environment",
+    }
+)
 """Classes that interpreted code subclasses."""
 
 INTERPRETED = frozenset({"allsource.storage.model.partition.EntityId"})

@@ -14,9 +14,8 @@ length check before the append would let two threads pass together. The permits 
 operations per item, about 30 ns (`scripts/bench.py queue`).
 
 Free-threaded Python: `deque` is documented as thread-safe for appends and pops at both ends, and since 3.13
-it locks itself where there is no GIL. This code needs only single operations to be atomic. A partly visible
-`extend` of permits only makes slots available later, `drain` takes each item with one `popleft`, and `len`
-is one read. This has not been tested on a free-threaded interpreter.
+it locks itself where there is no GIL. This code needs only single operations to be atomic. This has not
+been tested on a free-threaded interpreter.
 
 Items leave in the order in which they were appended, so each producer's items stay in order.
 """
@@ -24,7 +23,7 @@ Items leave in the order in which they were appended, so each producer's items s
 from __future__ import annotations
 
 from collections import deque
-from itertools import repeat, starmap
+from itertools import repeat
 from typing import Generic, TypeVar
 
 from allsource.storage.model.errors import QueueFull
@@ -76,21 +75,14 @@ class LockFreeEventQueue(Generic[T]):
     def drain(self, items_max: int | None = None) -> list[T]:
         """Remove and return up to `items_max` items (None: all current items), oldest first.
 
-        Several threads may drain at once, and each item goes to exactly one. The loop runs in C, at 15 ns
-        per item plus 0.5 us per call. If another consumer empties the queue first, the loop ends early and
-        `list.extend` keeps the items taken so far.
+        Several threads may drain at once, and each item goes to exactly one.
         """
         count = len(self._items)
         if items_max is not None and items_max < count:
             count = items_max
-        if not count:  # the batcher calls this in every loop iteration
-            return []
         taken: list[T] = []
-        try:  # noqa: SIM105 - `suppress` would triple the cost of draining one item
-            taken.extend(starmap(self._items.popleft, repeat((), count)))
-        except IndexError:
-            pass
-        self._permits.extend(repeat(None, len(taken)))
+        while len(taken) < count and (item := self.try_pop()) is not None:
+            taken.append(item)
         return taken
 
     def __len__(self) -> int:

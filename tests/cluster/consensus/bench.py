@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from allsource.cluster.consensus.environment import ConsensusConfig
+from allsource.cluster.consensus.environment import ConsensusConfig, Environment
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
@@ -18,7 +18,7 @@ MEMBERS = ("a", "b", "c")
 SECOND = 1_000_000
 
 
-class FakeNode:
+class FakeNode(Environment):
     """The Environment of one group, as plain attributes that a test may set."""
 
     def __init__(self, node_id: str = "a", config: ConsensusConfig | None = None) -> None:
