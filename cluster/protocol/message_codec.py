@@ -9,7 +9,7 @@ one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from allsource.cluster.consensus.messages import (
@@ -31,7 +31,17 @@ from allsource.cluster.consensus.validation import INDEX_MAX
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.payload import batch, malformed
-from allsource.cluster.protocol.shapes import BIN, BOOL, PARTITION, STR, UINT, Element, Shape, array
+from allsource.cluster.protocol.shapes import (
+    BIN,
+    BOOL,
+    PARTITION,
+    PARTITION_MAX,
+    STR,
+    UINT,
+    Element,
+    Shape,
+    array,
+)
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.packing import pack
@@ -53,12 +63,12 @@ def _row(
 
 
 def _append(
-    partition: int, term: int, prev_index: int, prev_term: int, commit: int, records: tuple[bytes, ...]
+    partition: int, term: int, prev_index: int, prev_term: int, commit: int, records: Sequence[bytes]
 ) -> Append:
     return Append(partition, term, prev_index, prev_term, commit, _entries(partition, prev_index, records))
 
 
-def _entries(partition: int, prev_index: int, records: tuple[bytes, ...]) -> list[Entry]:
+def _entries(partition: int, prev_index: int, records: Sequence[bytes]) -> list[Entry]:
     """Decode the records, and verify that they belong to this partition and follow `prev_index` without
     a hole."""
     found = []
@@ -100,6 +110,10 @@ def _check_configuration(entry: Entry) -> None:
 
 # -- the table
 
+_APPEND = 3
+_APPEND_REPLY = 4
+"""Nearly all messages are of these two types, so the functions below handle them without the table."""
+
 SHARE = Shape("a share", tuple, {"partition": UINT, "term": UINT})
 AGREED = Shape("an agreed share", tuple, {"partition": UINT, "term": UINT, "copy": UINT}, later={})
 LINE = Shape(
@@ -120,7 +134,6 @@ LINE = Shape(
 RECORDS = array(
     BIN,
     called="record",
-    # Records read from disk for a follower are sent without being decoded.
     listed="value.records or [entry.record for entry in value.entries]",
 )
 
@@ -140,7 +153,7 @@ MESSAGES = (
     ),
     _row(2, VoteReply, {"partition": PARTITION, "term": UINT, "granted": BOOL, "pre": BOOL, "copy": UINT}),
     _row(
-        3,
+        _APPEND,
         Append,
         {
             "partition": PARTITION,
@@ -153,7 +166,7 @@ MESSAGES = (
         _append,
     ),
     _row(
-        4,
+        _APPEND_REPLY,
         AppendReply,
         {
             "partition": PARTITION,
@@ -197,6 +210,33 @@ _READ = {row.number: row.shape.read for row in MESSAGES}
 
 def encode_message(message: Message) -> bytes:
     """One item of a MESSAGES frame."""
+    if isinstance(message, Append):
+        # Records read from disk for a follower are sent without being decoded.
+        records = message.records or [entry.record for entry in message.entries]
+        return pack(
+            [
+                _APPEND,
+                message.partition,
+                message.term,
+                message.prev_index,
+                message.prev_term,
+                message.commit,
+                records,
+            ]
+        )
+    if isinstance(message, AppendReply):
+        return pack(
+            [
+                _APPEND_REPLY,
+                message.partition,
+                message.term,
+                message.accepted,
+                message.index,
+                message.hint_term,
+                message.prev_index,
+                message.copy,
+            ]
+        )
     return pack(_LIST[type(message)](message))
 
 
@@ -206,11 +246,44 @@ def decode_messages(frame: list[Any]) -> list[Message]:
     for item in batch(frame):
         if type(item) is not list or not item or type(item[0]) is not int:
             raise malformed("a message is an array that begins with its type")
-        read = _READ.get(item[0])
-        if read is None:
-            raise malformed(f"no such message: {item[0]}")
-        found.append(read(item))
+        found.append(_message(item))
     return found
+
+
+def _message(item: list[Any]) -> Message:
+    """Decode one message. The table handles everything except a well-formed append or its reply."""
+    number: int = item[0]
+    if number == _APPEND and len(item) == 7 and _are_numbers(item, 2, 6) and _are_records(item[6]):
+        return _append(item[1], item[2], item[3], item[4], item[5], item[6])
+    if (
+        number == _APPEND_REPLY
+        and len(item) == 8
+        and _are_numbers(item, 2, 3)
+        and type(item[3]) is bool
+        and _are_numbers(item, 4, 8)
+    ):
+        return AppendReply(item[1], item[2], item[3], item[4], item[5], item[6], item[7])
+    read = _READ.get(number)
+    if read is None:
+        raise malformed(f"no such message: {number}")
+    message: Message = read(item)
+    return message
+
+
+def _are_numbers(item: list[object], first: int, end: int) -> bool:
+    """Whether the item begins with a partition, and has plausible numbers from `first` to before `end`."""
+    for at in range(first, end):
+        if not _is_number(item[at], INDEX_MAX):
+            return False
+    return _is_number(item[1], PARTITION_MAX)
+
+
+def _is_number(value: object, most: int) -> bool:
+    return type(value) is int and 0 <= value <= most
+
+
+def _are_records(value: object) -> bool:
+    return isinstance(value, list) and all(type(record) is bytes for record in value)
 
 
 def encode_beat(beat: Beat) -> bytes:
