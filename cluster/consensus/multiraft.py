@@ -19,7 +19,7 @@ import random
 from collections.abc import Collection, Mapping, Sequence
 
 from allsource.cluster.consensus.balance import Balance
-from allsource.cluster.consensus.environment import ConsensusConfig
+from allsource.cluster.consensus.environment import ConsensusConfig, Environment
 from allsource.cluster.consensus.flow import SendBudget
 from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.link_health import LinkHealth, Traffic, time_for
@@ -66,7 +66,7 @@ BOOTSTRAP_INDEX = 1
 """The index of the first configuration, which all replicas of a new log write identically."""
 
 
-class MultiRaft:
+class MultiRaft(Environment):
     """The consensus core of one node, and the `Environment` of its groups. `registry` and `detector` hold
     this node's own view of the cluster."""
 
@@ -356,12 +356,12 @@ class MultiRaft:
             self._links.discount_pause(gap, now)
             for group in self.groups.values():
                 group.discount_pause(gap, now)
+        if now >= self._notice_due:
+            self._send_notices()
         if now < self._deadline:
             return
         if now >= self._beat_due:
             self._beat(now)
-        if now >= self._notice_due:
-            self._send_notices()
         self._touch_starved()
         for group in self.groups.values():
             if group.deadline <= now:
@@ -369,7 +369,6 @@ class MultiRaft:
         self._rounds.retry(now)
         self._deadline = min(
             self._rounds.next_deadline(self._beat_due),
-            self._notice_due,
             self.detector.next_deadline(),
             min([group.deadline for group in self.groups.values()], default=NEVER),
         )
@@ -782,7 +781,6 @@ class MultiRaft:
                 self._notice_for[partition] = None
                 if self._notice_due == NEVER:
                     self._notice_due = self._now + self.config.notice_us
-                    self.wake_at(self._notice_due)
 
     def _role_changed(self, change: RoleChange) -> None:
         self._rounds.lost(change.partition)
@@ -797,7 +795,11 @@ class MultiRaft:
 
     def _send(self, peer: str, message: Message) -> None:
         if peer in self._peers:
-            self._out.setdefault(peer, []).append(message)
+            messages = self._out.get(peer)
+            if messages is None:
+                self._out[peer] = [message]
+            else:
+                messages.append(message)
 
     def _make_beats(self) -> dict[str, Beat]:
         self._beat_sequence += 1
@@ -826,7 +828,7 @@ class MultiRaft:
 
     def next_deadline(self) -> int:
         """The latest time for the next call of `tick`."""
-        return self._deadline
+        return min(self._deadline, self._notice_due)
 
     # ------------------------------------------------------------------ queries
 

@@ -75,6 +75,7 @@ class ServingNode:
         self.damage = damage
         self.reconciler = reconciler
         self.controller = controller
+        self._control = reconciler.map.control
         self._log_ends = log_ends
         self._promises_last = promises_last
         self._peers = peers
@@ -194,10 +195,10 @@ class ServingNode:
         if released:
             self.reconciler.released(released)
         for partition, commit in committed:
-            if partition == self.reconciler.map.control:
+            if partition == self._control:
                 self.reconciler.committed(commit)
         for change in changes:
-            if change.partition != self.reconciler.map.control:  # only data partitions are reported
+            if change.partition != self._control:  # only data partitions are reported
                 self._report_leadership(change)
         if outcome.beats:
             self._instruments.beats_sent(outcome.beats)

@@ -99,7 +99,6 @@ class Responder:
     def _answer_pending(self, backlog: PendingAppends) -> None:
         pending, partition, commit = backlog.pending, backlog.view.partition, backlog.commit
         now = self._now_us()
-        waited = self._instruments.append_waited
         term_at = self._core.entry_term
         term = term_at(partition, commit)
         history = current_history(self._core.lineage(partition))
@@ -124,7 +123,7 @@ class Responder:
             appends += len(answers)
             for context, result in answers:
                 context.finish(result)
-                waited(now - context.started_us)
+                self._instruments.append_waited(now - context.started_us)
         self.pending_count -= taken
         if len(self._queue):
             self._core.schedule()
