@@ -45,6 +45,7 @@ nav:
       - Kubernetes: operating/kubernetes.md
       - Sizing: operating/sizing.md
       - Tuning: operating/tuning.md
+      - Web console: operating/console.md
       - Monitoring: operating/monitoring.md
       - Membership: operating/membership.md
       - Backup and restore: operating/backup-and-restore.md

@@ -171,6 +171,10 @@ class HttpSettings:
     trusted_proxies: Annotated[tuple[str, ...], Networks()] = ()
     """The addresses of reverse proxies whose `Forwarded` and `X-Forwarded-...` headers count."""
 
+    console: Annotated[bool, Boolean()] = True
+    """Whether the node serves the web console at `/ui/`, and accepts requests from the console pages of
+    other members. Nodes of release 103af6a reject a file with this key."""
+
 
 @dataclass(frozen=True)
 class TlsSettings:

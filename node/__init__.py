@@ -21,6 +21,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     admission/         users, authorization and limits
     audit/             the audit trail in the stream `$audit`
     http/, native/     the two listeners
+    console/           the web console
     observe/           logs and metrics
     compiled/          builds and loads the hot paths as machine code
 

@@ -53,6 +53,8 @@ from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
 from allsource.node.compiled import loading
+from allsource.node.console.origins import schemes_of
+from allsource.node.console.site import ConsoleSite
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers
@@ -357,6 +359,7 @@ def build_node(
             audit,
             admission,
             partial(formats.check_newcomer, peers=links),
+            _console(settings, bootstrap, address_book),
         ),
         *http_at,
         limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
@@ -446,6 +449,15 @@ def _join_request(settings: Settings, node_id: str, identity: Identity) -> dict[
     }
 
 
+def _console(settings: Settings, bootstrap: Bootstrap, address_book: AddressBook) -> ConsoleSite | None:
+    """The web console, unless it is switched off."""
+
+    def members() -> list[tuple[str, int]]:
+        return [(at.host, at.http_port) for at in map(address_book.locate, bootstrap.map.members)]
+
+    return ConsoleSite(members, schemes_of(settings.tls)) if settings.http.console else None
+
+
 def _http_app(
     settings: Settings,
     node_id: str,
@@ -457,6 +469,7 @@ def _http_app(
     audit: Audit,
     admission: Admission,
     check_old_node: OldNodeCheck,
+    console: ConsoleSite | None,
 ) -> web.Application:
     limits = settings.limits
     checkpoints = Checkpoints(
@@ -510,6 +523,7 @@ def _http_app(
         counts_plain=settings.tls.is_optional,
         retention=lambda: participation.member.retention if participation.member is not None else None,
         check_old_node=check_old_node,
+        console=console,
     )
     app[COMPACT_RETRIES] = settings.http.compact_retries
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"

@@ -84,6 +84,7 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         f"  {our_command()} {EXAMPLE_APPEND}{_config_option(config)}",
         f"  {our_command()} read hello{_config_option(config)}",
         f"  {our_command()} status{_config_option(config)}",
+        *([f"web console: {urls[0]}/ui/"] if settings.http.console else []),
         *warnings,
     ]
 

@@ -17,6 +17,7 @@ Requests::
 
     app                  the routes, probes and middleware
     guards               Host and Origin checks, request signatures, the founding id
+    cors                 cross-origin requests from the console of another member
     proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
     negotiation          `Accept` and `Accept-Encoding`
     callers              authentication
@@ -31,6 +32,7 @@ Requests::
 Routes::
 
     streams              appends, reads and cluster status
+    me                   the caller's name and grants
     deletions            truncation, deletion and erasure
     cluster              the cluster map and membership changes
     checkpoints          checkpoints and consistent cuts

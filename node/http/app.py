@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import lru_cache
+from typing import Protocol
 
 import msgspec
 from aiohttp import web
@@ -18,6 +19,7 @@ from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.admission.pipeline import Admission
+from allsource.node.http import cors
 from allsource.node.http.backups import Backups, backup_routes
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
@@ -26,7 +28,8 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.deletions import deletion_routes
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
-from allsource.node.http.guards import Hosts, check_founding, check_source
+from allsource.node.http.guards import Hosts, check_founding, check_host, check_origin
+from allsource.node.http.me import me_routes
 from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi import asyncapi
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
@@ -61,6 +64,16 @@ _MEDIA_TYPES = {
 }
 
 
+class Console(Protocol):
+    """What the application needs from the web console; `node.console.site` implements it."""
+
+    def serves(self, request: web.BaseRequest) -> bool: ...
+
+    def respond(self, request: web.BaseRequest, prefix: str) -> web.Response: ...
+
+    def origins(self) -> frozenset[str]: ...
+
+
 def make_app(
     service: Service,
     *,
@@ -84,6 +97,7 @@ def make_app(
     scavenging: Scavenging | None = None,
     check_old_node: OldNodeCheck | None = None,
     backups: Backups | None = None,
+    console: Console | None = None,
 ) -> web.Application:
     """Build the application.
 
@@ -95,6 +109,7 @@ def make_app(
     - `controller` applies membership changes signed with one of the cluster `secrets`.
     - `check_old_node` decides whether a node of release 103af6a may join.
     - `retention` previews changes of the retention policies.
+    - `console` enables `/ui/`, and cross-origin requests from the members' pages.
     - `hosts` are the accepted `Host` names.
     - `callers` authenticates requests; without it, no credential is required.
     - `admission` authorizes requests, applies per-user limits and fair queueing, and audits deletions.
@@ -104,11 +119,16 @@ def make_app(
       TLS. It is set only in a transitional mode.
     """
     hosts, proxies = hosts or Hosts(), proxies or Proxies()
-    every_answer = _every_answer(answered, default_error_log(), hosts, proxies, callers, founding_id)
+    every_answer = _every_answer(
+        answered, default_error_log(), hosts, proxies, callers, founding_id, console
+    )
     audit = audit or default_audit()
     admission = admission or Admission(audit=audit)
-    counting = [] if insecure is None else [_counting(insecure, callers, counts_plain=counts_plain)]
+    counting = (
+        [] if insecure is None else [_counting(insecure, callers, console, counts_plain=counts_plain)]
+    )
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
+    app.on_response_prepare.append(_add_browser_headers)
     subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
     streams = Streams(service, limits, partitions, admission)
@@ -116,6 +136,7 @@ def make_app(
         *streams.routes(),
         *deletion_routes(streams.submit, partitions),
         *subscriptions.routes(),
+        *me_routes(callers),
     ]
     routes += retention_routes(service, limits, audit, retention)
     if checkpoints is not None:
@@ -207,7 +228,15 @@ def _media_types(request: web.Request) -> tuple[str, ...]:
     return PAGE_TYPES if is_page else _MEDIA_TYPES.get(path, VALUE_TYPES)
 
 
-def _counting(insecure: InsecureCallers, callers: Callers | None, *, counts_plain: bool) -> Middleware:
+async def _add_browser_headers(request: web.Request, response: web.StreamResponse) -> None:
+    """Runs for every response, including one that a handler streams before the middleware sees it."""
+    response.headers["X-Content-Type-Options"] = "nosniff"  # stored markup must never render as a page
+    cors.add_headers(request, response)
+
+
+def _counting(
+    insecure: InsecureCallers, callers: Callers | None, console: Console | None, *, counts_plain: bool
+) -> Middleware:
     """The middleware of a transitional mode: counts the requests that a stricter mode would reject."""
 
     @web.middleware
@@ -215,7 +244,8 @@ def _counting(insecure: InsecureCallers, callers: Callers | None, *, counts_plai
         with ExitStack() as calls:
             if counts_plain and not request.secure:
                 calls.callback(insecure.begin("plain_http", origin_of((request.remote,))))
-            if callers is not None and callers.admits_anonymously(request):
+            is_public = console is not None and (console.serves(request) or cors.is_preflight(request))
+            if callers is not None and not is_public and callers.admits_anonymously(request):
                 calls.callback(insecure.begin("anonymous_http", origin_of((request.remote,))))
             return await handler(request)
 
@@ -229,12 +259,22 @@ def _every_answer(
     proxies: Proxies,
     callers: Callers | None,
     founding_id: Callable[[], str],
+    console: Console | None,
 ) -> Middleware:
     """The middleware: runs the guards, and turns any exception into an error response."""
 
     async def answer_to(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            check_source(request.headers, hosts, proxies.forwarded(request))
+            headers, forwarded = request.headers, proxies.forwarded(request)
+            check_host(headers, hosts, forwarded)
+            if console is not None and console.serves(request):  # no data, so any site may link to it
+                return console.respond(request, forwarded.prefix)
+            if console is not None and "Origin" in headers and headers["Origin"] in console.origins():
+                cors.allow(request)
+                if cors.is_preflight(request):
+                    return cors.preflight_response()
+            else:
+                check_origin(headers, forwarded)
             if callers is not None:
                 await callers.admit(request)
             if FOUNDING_HEADER in request.headers:

@@ -7,7 +7,7 @@ The first of these credentials that is present decides::
                                     consume and delete everything
     the connection's certificate    names a user
 
-Only the probes need no credential. `ROLE_OF` gives the role that each route requires;
+Of the routes, only the probes need no credential. `ROLE_OF` gives the role that each route requires;
 `node.admission.authorization` decides on requests to the service.
 
 With `auth.anonymous: allow`, a request with none of the three is treated as in a cluster without users. A
@@ -61,6 +61,7 @@ ROLE_OF: Mapping[str, Role | None] = {
     "GET /v1/subscribe": None,
     "GET /v1/retention": None,
     "PUT /v1/retention": None,
+    "GET /v1/me": None,
     "GET /v1/cluster": None,
     "GET /v1/cluster/map": None,
     "POST /v1/cluster/apply": "admin",
@@ -134,7 +135,7 @@ class Callers:
         allows_anonymous: bool = False,
     ) -> None:
         self.users = users
-        self._allows_anonymous = allows_anonymous
+        self.allows_anonymous = allows_anonymous
         self._accounts = accounts
         self._client_secrets = [one.encode() for one in client_secrets if one]
         self._secrets = secrets
@@ -143,7 +144,7 @@ class Callers:
     def admits_anonymously(self, request: web.Request) -> bool:
         """Whether the request is admitted only because anonymous callers are: it has no credential, or has
         the client secret on a route that needs a user with the role `ops`."""
-        if not self._allows_anonymous or (route := _route_of(request)) in PROBES:
+        if not self.allows_anonymous or (route := _route_of(request)) in PROBES:
             return False
         if SIGNATURE_HEADER in request.headers:
             return False

@@ -5,6 +5,7 @@ able to make a browser append events or create checkpoints on a local or interna
 
 * A **cross-origin** request is recognized by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.
   (Without these, a page could only send text/plain or a form, and `bodies` rejects both from a browser.)
+  The only exception is the console of another member (`cors`).
 * **DNS rebinding** points the page's own name at the node's address, which makes the node same-origin. That
   name appears in `Host`, so only known names are served: `localhost`, those in the config file and this
   machine's. An IP address cannot be rebound and is always served.
@@ -82,15 +83,13 @@ class Hosts:
         return True
 
 
-def check_source(headers: Mapping[str, str], hosts: Hosts, forwarded: Forwarded) -> None:
-    """Raise `HostRefused` or `CrossSite` if a foreign page may have caused the request. A request with none
-    of these headers passes.
+def check_host(headers: Mapping[str, str], hosts: Hosts, forwarded: Forwarded) -> None:
+    """Raise `HostRefused` if the request names an unknown host. A request without `Host` passes.
 
     The hosts that a trusted proxy reports replace `Host`. All must be known, because a proxy may keep a
     value that its client sent.
     """
-    named = forwarded.hosts or (headers.get("Host", ""),)
-    for host in named:
+    for host in forwarded.hosts or (headers.get("Host", ""),):
         if (
             host
             and _name_of(host) not in hosts
@@ -100,9 +99,14 @@ def check_source(headers: Mapping[str, str], hosts: Hosts, forwarded: Forwarded)
                 f"this node does not accept the host name {host[:100]!r}; to allow it, add it to "
                 f"http.allowed_hosts in the config file{_proxy_hint(headers, forwarded)}"
             )
+
+
+def check_origin(headers: Mapping[str, str], forwarded: Forwarded) -> None:
+    """Raise `CrossSite` if a page of another origin caused the request."""
+    host = forwarded.hosts[0] if forwarded.hosts else headers.get("Host", "")
     site = headers.get("Sec-Fetch-Site", "none").lower()
     origin = headers.get("Origin")
-    if site not in _OWN_SITES or (origin is not None and not _same(origin, named[0], forwarded.scheme)):
+    if site not in _OWN_SITES or (origin is not None and not _same(origin, host, forwarded.scheme)):
         raise CrossSite(
             "a web page of another origin may not use this API; other clients should send no Origin header"
             + _proxy_hint(headers, forwarded)

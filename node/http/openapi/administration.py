@@ -143,6 +143,7 @@ SCAVENGE = {
         {},
         about="The node first applies the retention policies to the partitions that it leads. "
         "`allsource scavenge` sends this request to all nodes.",
+        requires_body=False,
     ),
     "GET /v1/scavenge": Operation(
         "readScavenge",

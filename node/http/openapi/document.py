@@ -164,7 +164,7 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
         content = _content(schemas.of(operation.body), operation.example)
         if operation.takes_cloud_events:
             content |= _cloud_events(names_stream=OWN_STREAM not in operation.parameters)
-        found["requestBody"] = {"required": True, "content": content}
+        found["requestBody"] = {"required": operation.requires_body, "content": content}
     answers = refusals(operation.errors, _PACKED)
     answers |= {str(status): _answer(one, schemas) for status, one in operation.answers.items()}
     found["responses"] = dict(sorted(answers.items()))

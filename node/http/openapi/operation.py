@@ -84,3 +84,5 @@ class Operation(NamedTuple):
     """Whether the body may also be CloudEvents."""
     is_signed: bool = False
     """Whether the request must be signed with the cluster secret."""
+    requires_body: bool = True
+    """False if the `body` may be left out."""

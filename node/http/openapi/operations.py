@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from allsource.node.http import json_bodies, shapes
+from allsource.node.http import json_bodies, me, shapes
 from allsource.node.http.openapi.operation import (
     APPENDS,
     NEEDS_LEADER,
@@ -363,6 +363,12 @@ NODE = {
         "describeSubscriptions",
         "Read the description of subscription messages",
         {200: Answer("An AsyncAPI document.", dict)},
+        parameters=(NO_TIMEOUT,),
+    ),
+    "GET /v1/me": Operation(
+        "describeCaller",
+        "Read the caller's name and grants",
+        {200: Answer("The caller.", me.Me)},
         parameters=(NO_TIMEOUT,),
     ),
     "GET /health/live": Operation(

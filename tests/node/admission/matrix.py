@@ -246,6 +246,7 @@ ROUTES = [
     Route("PUT /v1/retention", "/v1/retention?dry_run=true", DELETE_ALL, _policy("order")),
     Route("POST /v1/scavenge", "/v1/scavenge", ADMIN, {}),
     Route("GET /v1/scavenge", "/v1/scavenge", ADMIN),
+    Route("GET /v1/me", "/v1/me", EVERYBODY),
     Route("GET /v1", "/v1", EVERYBODY),
     Route("GET /v1/", "/v1/", EVERYBODY),
     Route("GET /v1/openapi.json", "/v1/openapi.json", EVERYBODY),

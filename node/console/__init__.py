@@ -1,0 +1,13 @@
+"""The web console, which every node serves at `/ui/`.
+
+    site       the files, the redirect to them, and their security headers
+    origins    the web origins of the cluster's members                        pure
+    static/    the application: ES modules, CSS and SVG, served as they are written
+
+The application is a client of the documented HTTP API, with the rights of the user who signed in. Its files
+hold no data, so they need no credential.
+
+When the node that served a page dies, the page continues through another member. That member is another
+origin, so the page's Content-Security-Policy names the members, and they accept each other's pages
+(`node.http.cors`).
+"""
