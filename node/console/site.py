@@ -108,7 +108,7 @@ class ConsoleSite:
             "Cache-Control": "no-cache",
             "Content-Security-Policy": content_security_policy(self.origins()),
             "Cross-Origin-Resource-Policy": "same-origin",
-            "Referrer-Policy": "no-referrer",
+            "Referrer-Policy": "same-origin",
         }
         if any(tag.value in (file.digest, "*") for tag in request.if_none_match or ()):
             return Answer(status=304, headers=headers)
