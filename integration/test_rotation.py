@@ -44,12 +44,12 @@ async def test_the_cluster_secret_is_rotated_without_a_failed_append(clusters: C
 FRAMES, MESSAGES = "cluster/protocol/handshake_frames.py", "cluster/protocol/message_codec.py"
 LATER = (
     (FRAMES, f"VERSION_MAX = {VERSION_MAX}", f"VERSION_MAX = {VERSION_MAX + 1}"),
-    (MESSAGES, '"map_version": UINT,', '"map_version": UINT, "mood": STR,'),
-    (MESSAGES, "number=Kind.BEAT,\n    later={}", 'number=Kind.BEAT,\n    later={"mood": "unknown"}'),
+    (MESSAGES, "most=SAMPLE_VALUES_MAX),", 'most=SAMPLE_VALUES_MAX), "mood": STR,'),
+    (MESSAGES, 'later={"sample": []}', 'later={"sample": [], "mood": "unknown"}'),
     (
         "cluster/consensus/messages.py",
-        "map_version: int = 0",
-        'map_version: int = 0\n    mood: str = "good"',
+        "sample: tuple[int, ...] = ()",
+        'sample: tuple[int, ...] = ()\n    mood: str = "good"',
     ),
     ("node/http/app.py", '"version": 1', '"version": 2'),
 )

@@ -22,6 +22,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     audit/             the audit trail in the stream `$audit`
     http/, native/     the two listeners
     console/           the web console
+    activity/          the last minutes of the whole cluster: traffic, failovers and replica lag
     observe/           logs and metrics
     compiled/          builds and loads the hot paths as machine code
 

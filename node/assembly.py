@@ -523,6 +523,7 @@ def _http_app(
         counts_plain=settings.tls.is_optional,
         retention=lambda: participation.member.retention if participation.member is not None else None,
         check_old_node=check_old_node,
+        activity=lambda: participation.member.activity if participation.member is not None else None,
         console=console,
     )
     app[COMPACT_RETRIES] = settings.http.compact_retries

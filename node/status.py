@@ -26,6 +26,7 @@ from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
+from allsource.node.activity.traffic import stored_bytes
 from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
@@ -47,9 +48,8 @@ _UNJOINED_PEER_STATE = SUSPECT
 """The state that a node reports for its peers before it has joined."""
 
 
-_STORED_BYTES = tuple(f"rocksdb_{name}_bytes" for name in ("live_sst", "blob", "memtable"))
 _STORED_BYTES_US = 1_000_000
-"""How long their sum is cached. Querying storage is a third of the cost of describing the cluster."""
+"""How long the store's size is cached. Querying it is a third of the cost of describing the cluster."""
 
 
 STATUS_CACHE_US = 10_000
@@ -226,8 +226,7 @@ class NodeStatus:
 
     def _stored(self) -> dict[str, int]:
         """The approximate size of this node's store, or 0 if the backend does not report it."""
-        figures = self._storage.properties().items()
-        return {"stored_bytes": sum(value for name, value in figures if name.startswith(_STORED_BYTES))}
+        return {"stored_bytes": stored_bytes(self._storage.properties())}
 
     # -- /health/ready
 

@@ -194,6 +194,9 @@ class Beat(NativeStruct):
     The core has no wall clock, so the shell fills this in."""
     map_version: int = 0
     """The version of the cluster map that the sender uses."""
+    sample: tuple[int, ...] = ()
+    """The sender's recent traffic (`node.activity.traffic`). The shell fills this in, and consensus ignores
+    it."""
 
     @property
     def readiness(self) -> Readiness:

@@ -186,6 +186,9 @@ MESSAGES = (
     _row(10, EchoReply, {"number": UINT}),
 )
 
+SAMPLE_VALUES_MAX = 64
+"""A sample has 11 values, and a later version may add more."""
+
 BEAT = Shape(
     "a beat",
     Beat,
@@ -198,10 +201,11 @@ BEAT = Shape(
         "damaged": array(UINT, called="partition"),
         "wall_us": UINT,
         "map_version": UINT,
+        "sample": array(UINT, called="value", most=SAMPLE_VALUES_MAX),
     },
     head=("kind",),
     number=Kind.BEAT,
-    later={},
+    later={"sample": []},
 )
 
 _LIST = {row.cls: row.shape.listed for row in MESSAGES}

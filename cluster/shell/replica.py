@@ -32,6 +32,7 @@ from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import (
     Beat,
     Damage,
+    GroupBeat,
     Message,
     ReadResult,
     Ready,
@@ -138,6 +139,10 @@ class Replica:
         """Why the last attempt to write the log failed; None if it succeeded."""
         self.outcomes = 0
         """The number of outcomes so far. No commit index or leadership changes without one."""
+        self.sample: tuple[int, ...] = ()
+        """What the heartbeats report about this node's traffic."""
+        self.sent_groups: Sequence[GroupBeat] = ()
+        """The groups in the latest heartbeat that was sent."""
         self.is_leader = core.is_leader
         self.can_propose = core.can_propose
         self.entry_term = core.entry_term
@@ -322,6 +327,8 @@ class Replica:
         wall_us = self._wall_us()
         for peer, beat in beats.items():
             beat.wall_us = wall_us
+            beat.sample = self.sample
+            self.sent_groups = beat.groups
             self._links.send_beat(peer, beat)
         return len(beats)
 

@@ -35,6 +35,7 @@ Routes::
     me                   the caller's name and grants
     deletions            truncation, deletion and erasure
     cluster              the cluster map and membership changes
+    activity             the recent traffic and failovers of the whole cluster
     checkpoints          checkpoints and consistent cuts
     retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge

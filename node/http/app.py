@@ -18,8 +18,10 @@ from aiohttp.typedefs import Handler, Middleware
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
+from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
 from allsource.node.http import cors
+from allsource.node.http.activity import activity_routes
 from allsource.node.http.backups import Backups, backup_routes
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
@@ -97,6 +99,7 @@ def make_app(
     scavenging: Scavenging | None = None,
     check_old_node: OldNodeCheck | None = None,
     backups: Backups | None = None,
+    activity: Callable[[], ActivityRecorder | None] = lambda: None,
     console: Console | None = None,
 ) -> web.Application:
     """Build the application.
@@ -110,6 +113,7 @@ def make_app(
     - `check_old_node` decides whether a node of release 103af6a may join.
     - `retention` previews changes of the retention policies.
     - `console` enables `/ui/`, and cross-origin requests from the members' pages.
+    - `activity` returns the recent history of the cluster, or None until the node has joined.
     - `hosts` are the accepted `Host` names.
     - `callers` authenticates requests; without it, no credential is required.
     - `admission` authorizes requests, applies per-user limits and fair queueing, and audits deletions.
@@ -139,6 +143,7 @@ def make_app(
         *me_routes(callers),
     ]
     routes += retention_routes(service, limits, audit, retention)
+    routes += activity_routes(activity)
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)
     if backups is not None:

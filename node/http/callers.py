@@ -63,6 +63,7 @@ ROLE_OF: Mapping[str, Role | None] = {
     "PUT /v1/retention": None,
     "GET /v1/me": None,
     "GET /v1/cluster": None,
+    "GET /v1/cluster/activity": None,
     "GET /v1/cluster/map": None,
     "POST /v1/cluster/apply": "admin",
     "POST /v1/cluster/remove": "admin",

@@ -71,6 +71,10 @@ class Histogram:
         self._min_ns = min(self._min_ns, other._min_ns)
         self._max_ns = max(self._max_ns, other._max_ns)
 
+    def counts(self) -> list[int]:
+        """How many durations each bucket holds."""
+        return self._counts.copy()
+
     @property
     def count(self) -> int:
         """How many durations were recorded."""

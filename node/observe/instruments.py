@@ -7,7 +7,8 @@ one place what each outcome counts.
 from __future__ import annotations
 
 from allsource.node.observe import metrics as names
-from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.observe.histogram import Histogram
+from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot
 from allsource.storage.model.errors import (
     AllsourceError,
     MarkRefused,
@@ -22,6 +23,12 @@ class Instruments:
 
     def __init__(self, metrics: LockFreeMetrics) -> None:
         self._metrics = metrics
+        self.system_reads = Histogram()
+        """The part of the read latencies that is the cluster's bookkeeping, not the users' traffic."""
+
+    def snapshot(self) -> MetricsSnapshot:
+        """Everything recorded so far."""
+        return self._metrics.snapshot()
 
     def append_waited(self, took_us: int) -> None:
         """Record the time from an append's arrival to its commit."""
@@ -57,9 +64,11 @@ class Instruments:
         """Count an HTTP response."""
         self._metrics.count(names.HTTP_ANSWERS, label=str(status))
 
-    def read_took(self, took_us: int) -> None:
+    def read_took(self, took_us: int, is_system: bool = False) -> None:
         """Record the latency of a read served by this node."""
         self._metrics.record_query(took_us * 1e-6)
+        if is_system:
+            self.system_reads.record(took_us * 1e-6)
 
     def passed_over(self, deleted: int) -> None:
         """Count the deleted events that a subscription's read passed over."""

@@ -24,6 +24,7 @@ from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Links
 from allsource.config.schema import Settings
+from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
@@ -191,6 +192,15 @@ def build_member(context: ReplicaContext) -> ServingNode:
             cluster_us=lambda: _median_us(cluster_clock, clocks, len(reconciler.map.members)),
             log=log,
         )
+        activity = ActivityRecorder(
+            driver.replica,
+            context.instruments,
+            storage.properties,
+            cluster_clock,
+            steady_us=clocks.steady,
+            wall_us=clocks.wall,
+            log=log,
+        )
         return ServingNode(
             driver,
             service,
@@ -209,6 +219,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
                     reconciler.look,
                     controller.look,
                     retention.look,
+                    activity.tick,
                     lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
                 ),
                 settings.heartbeat_interval_ms / 1000,
@@ -240,6 +251,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
             ),
             retention=retention,
             leadership_log=LeadershipLog(log.info, context.loop.call_later),
+            activity=activity,
             cluster_clock=cluster_clock,
             clock_watch=clock,
             clock=clocks.steady,

@@ -16,6 +16,7 @@ from allsource.cluster.consensus.messages import Beat, Role, RoleChange
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Outcome
+from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.log_backoff import LogBackoff
@@ -58,6 +59,7 @@ class ServingNode:
         retention: Retention,
         scavenger: Scavenger,
         leadership_log: LeadershipLog,
+        activity: ActivityRecorder,
         cluster_clock: ClusterClock,
         clock_watch: ClockWatch,
         clock: Callable[[], int],
@@ -84,6 +86,7 @@ class ServingNode:
         self.retention = retention
         self.scavenger = scavenger
         self._leadership_log = leadership_log
+        self.activity = activity
         self._cluster_clock = cluster_clock
         self.clock_watch = clock_watch
         self._clock = clock
@@ -156,22 +159,26 @@ class ServingNode:
             self._cluster_clock.heard(peer, beat.wall_us, self._clock())
         self._instruments.beat_received()
         self._peers.look()
+        self.activity.heard(peer, beat)
 
     def connected(self, peer: str, incarnation: int) -> None:
         """The connections to the peer are established."""
         self.core.registry.record_incarnation(peer, incarnation)
         self.driver.connected(peer)
         self._peers.look()
+        self.activity.look()
 
     def lost(self, peer: str) -> None:
         """A connection with the peer broke."""
         self.driver.lost(peer)
         self._peers.look()
+        self.activity.lost(peer)
 
     def refused(self, peer: str) -> None:
         """The peer's address refuses connections."""
         self.driver.refused(peer)
         self._peers.look()
+        self.activity.look()
 
     # -- from the driver (`driver.Work`)
 
@@ -203,6 +210,9 @@ class ServingNode:
         if outcome.beats:
             self._instruments.beats_sent(outcome.beats)
             self._peers.look()
+            self.activity.sent()
+        elif changes:
+            self.activity.look()
         if outcome.sync_us is not None:
             self._instruments.synced(outcome.sync_us)
 

@@ -1,19 +1,28 @@
-"""The operations for cluster membership, checkpoints and scavenging."""
+"""The operations for cluster membership and activity, checkpoints and scavenging."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.node.activity.report import ClusterActivity
 from allsource.node.http import checkpoints, cluster, scavenge, shapes
 from allsource.node.http.guards import NotSigned
-from allsource.node.http.openapi.operation import NEEDS_LEADER, WITH_BODY, Answer, Errors, Operation
+from allsource.node.http.openapi.operation import (
+    NEEDS_LEADER,
+    WITH_BODY,
+    Answer,
+    Errors,
+    Operation,
+    Parameter,
+)
 from allsource.node.http.openapi.parameters import CHECKPOINT_NAME, NO_TIMEOUT
 from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed, TooManyCheckpoints
 from allsource.storage.model.errors import (
     CheckpointsUnsupported,
     DiskFull,
     MapChanged,
+    NoOwner,
     NotFound,
     OutcomeUnknown,
     UpgradeRequired,
@@ -33,6 +42,17 @@ def _change(name: str, summary: str, body: Any, example: dict[str, Any], about: 
 _NODE = {"id": "n4", "host": "10.0.0.4", "port": 7104, "http_port": 8104}
 
 MEMBERS = {
+    "GET /v1/cluster/activity": Operation(
+        "readClusterActivity",
+        "Read the last 15 minutes of the whole cluster: traffic, changes of leaders and nodes, and lag",
+        {200: Answer("The history as this node saw it.", ClusterActivity)},
+        (NoOwner,),
+        (
+            Parameter("after", "query", "The `cursor` of an earlier response.", {"type": "string"}),
+            NO_TIMEOUT,
+        ),
+        about="If the cluster has a users file, `samples` and `lag` require the role `ops` or `admin`.",
+    ),
     "GET /v1/cluster/map": Operation(
         "readClusterMap",
         "Read the cluster map: the members, and the replicas of each partition",

@@ -229,6 +229,7 @@ ROUTES = [
     Route("GET /v1/subscribe", "/v1/subscribe?stream=invoice-1", READ_ALL),
     Route("GET /v1/subscribe", "/v1/subscribe?tag=order-7", READ_ORDERS),
     Route("GET /v1/cluster", "/v1/cluster", EVERYBODY),
+    Route("GET /v1/cluster/activity", "/v1/cluster/activity", EVERYBODY),
     Route("GET /v1/cluster/map", "/v1/cluster/map", EVERYBODY),
     Route("POST /v1/cluster/apply", "/v1/cluster/apply", ADMIN, {}),
     Route("POST /v1/cluster/remove", "/v1/cluster/remove", ADMIN, {}),

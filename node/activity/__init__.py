@@ -1,0 +1,13 @@
+"""The recent history of the whole cluster as this node saw it, for `GET /v1/cluster/activity`.
+
+    report     the types of the response
+    traffic    condenses this node's metrics into samples, and keeps the samples of all nodes
+    timeline   a bounded list of the changes of leaders and node states
+    failovers  derives those changes from this node's view, and dates them
+    lag        how far each replica is behind its leader, from heartbeats
+    recorder   connects these to the node, its clocks and its heartbeats
+
+All but `recorder` are pure. They use microseconds of the monotonic clock, which become wall times only in a
+response, so a step of the wall clock cannot reorder the history. The history is kept in memory, and no
+decision depends on it.
+"""

@@ -1,0 +1,138 @@
+"""Derives the timeline from this node's registry and failure detector.
+
+A failure is noticed later than it happens: a paused leader is replaced only after the suspicion timeout. So
+a time without writes is dated back to when the old leader was last known to work, with a majority of its
+replicas. It ends when this node learns of the next leader.
+"""
+
+from __future__ import annotations
+
+from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
+from allsource.cluster.membership.registry import NodeRegistry
+from allsource.node.activity.timeline import Timeline
+
+STARTUP_TIMEOUTS = 4
+"""For this many suspicion timeouts after the start, a missing leader may only be unknown to this node."""
+
+
+class FailoverWatch:
+    """Records changes in `timeline`. Call `look` after anything that may have changed the registry or the
+    detector, and at least once per heartbeat interval."""
+
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        detector: FailureDetector,
+        *,
+        heartbeat_us: int,
+        suspicion_us: int,
+        now: int,
+    ) -> None:
+        self.timeline = Timeline(registry.partition_count, now)
+        self._registry = registry
+        self._detector = detector
+        self._suspicion_us = suspicion_us
+        self._overdue_us = min(2 * heartbeat_us, (heartbeat_us + suspicion_us) // 2)
+        """A longer silence is more than the time between two heartbeats."""
+        self._started_at = self._looked_at = now
+        self._is_starting = True
+        self._version = -1
+        self._heard_at: dict[str, int] = {}
+        self._lost_at: dict[str, int] = {}
+        """When a connection with each peer first broke after its last heartbeat."""
+        self._pause: tuple[int, int] | None = None
+        """The start and the end of this node's latest pause."""
+        self._unheard: set[int] = set()
+        """The partitions without a leader that this node hears itself."""
+
+    def heard(self, peer: str, now: int) -> None:
+        """A member's heartbeat arrived."""
+        self._heard_at[peer] = now
+        self._lost_at.pop(peer, None)
+
+    def lost(self, peer: str, now: int) -> None:
+        """A connection with a peer broke."""
+        if peer in self._heard_at:
+            self._lost_at.setdefault(peer, now)
+
+    def look(self, now: int) -> list[str]:
+        """Record what has changed since the last call. Returns the nodes that are no longer members."""
+        timeline, registry = self.timeline, self._registry
+        if (
+            now - self._looked_at > self._suspicion_us
+        ):  # long enough for the peers to declare this node down
+            self._pause = self._looked_at, now
+            timeline.set_state(self._detector.self_id, DOWN, self._looked_at)
+        self._looked_at = now
+        removed = self._look_at_nodes(now)
+        has_changed, self._version = registry.version != self._version, registry.version
+        for partition in range(registry.partition_count) if has_changed else sorted(self._unheard):
+            self._look_at_partition(partition, now)
+        for node in removed:
+            self._heard_at.pop(node, None)
+            self._lost_at.pop(node, None)
+        if self._is_starting:
+            timeline.drop_until(now)
+            is_early = now - self._started_at < STARTUP_TIMEOUTS * self._suspicion_us
+            self._is_starting = is_early and None in timeline.leaders
+        return removed
+
+    def _look_at_nodes(self, now: int) -> list[str]:
+        timeline, members = self.timeline, self._registry.all_nodes()
+        for node in members:
+            state, before = self._detector.state(node.id), timeline.states.get(node.id)
+            if state != before:
+                timeline.set_state(
+                    node.id, state, self._worked_until(node.id, now) if before == UP else now
+                )
+        if len(timeline.states) == len(members):
+            return []
+        removed = [node for node in timeline.states if self._registry.get_node(node) is None]
+        for node_id in removed:
+            timeline.set_state(node_id, "removed", now)
+        return removed
+
+    def _look_at_partition(self, partition: int, now: int) -> None:
+        timeline, registry = self.timeline, self._registry
+        before, term_before = timeline.leaders[partition], timeline.terms[partition]
+        was_heard = partition not in self._unheard
+        leader, term = registry.leader_of(partition), registry.term_of(partition)
+        if leader is not None and registry.is_healthy(leader):
+            self._unheard.discard(partition)
+        else:
+            self._unheard.add(partition)
+            leader, term = self._followed_by_peers(partition, term)
+        if leader == before and (leader is None or term == term_before):
+            return
+        if before is not None:
+            stopped_at = self._served_until(partition, before, now) if was_heard else now
+            timeline.set_leader(partition, None, term_before, stopped_at)
+        if leader is not None:
+            never_stopped = partition in self._unheard and term == term_before
+            timeline.set_leader(partition, leader, term, self._started_at if never_stopped else now)
+
+    def _followed_by_peers(self, partition: int, term: int) -> tuple[str | None, int]:
+        """The leader that only peers can hear, and its term. Just after a failure, the peers may still name
+        the failed leader, so their word counts only when they have had time to notice."""
+        hints = [
+            hint
+            for hint in self._registry.leader_hints.of(partition)
+            if hint.term >= term and self._detector.silent_us(hint.leader) > 2 * self._suspicion_us
+        ]
+        return (max(hints).leader, max(hints).term) if hints else (None, term)
+
+    def _served_until(self, partition: int, leader: str, now: int) -> int:
+        """When a leader was last known to work and to have a majority."""
+        replicas = sorted(self._worked_until(node, now) for node in self._registry.replicas_of(partition))
+        # A leader without a majority steps down, so a longer silence was only this node's view.
+        had_majority_at = max(replicas[(len(replicas) - 1) // 2], now - 2 * self._suspicion_us)
+        return min(self._worked_until(leader, now), had_majority_at)
+
+    def _worked_until(self, node: str, now: int) -> int:
+        """When a node was last known to work: now, or when its connection broke, if no heartbeat was
+        overdue by then. Otherwise at its last heartbeat."""
+        if node == self._detector.self_id:
+            pause = self._pause
+            return pause[0] if pause is not None and now - pause[1] < self._suspicion_us else now
+        heard_at, until = self._heard_at.get(node, self._started_at), self._lost_at.get(node, now)
+        return until if until - heard_at <= self._overdue_us else heard_at

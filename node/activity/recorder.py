@@ -1,0 +1,216 @@
+"""Feeds the history from the node's heartbeats, metrics and clocks, and builds the response.
+
+All nodes take their samples when the cluster's median clock passes a multiple of the interval. Half an
+interval later the samples have arrived, and become one row. So the values in a row cover the same time and
+can be added up, even if the nodes' clocks differ.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from operator import attrgetter, sub
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.consensus.messages import Beat
+from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.shell.replica import Replica
+from allsource.node.activity.failovers import FailoverWatch
+from allsource.node.activity.lag import ReplicaLag
+from allsource.node.activity.report import (
+    ClusterActivity,
+    InitialState,
+    LeaderChange,
+    NodeChange,
+    TrafficSample,
+)
+from allsource.node.activity.timeline import LeaderRecord, Record
+from allsource.node.activity.traffic import Totals, TrafficHistory, sample_between
+from allsource.node.observe.histogram import Histogram
+from allsource.node.observe.instruments import Instruments
+from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.observe.metrics import COMMIT, QUERY
+
+WINDOW_US = 15 * 60 * 1_000_000
+INTERVAL_US = 2_000_000
+INTERVAL_BEATS_MIN = 5
+"""A sample is taken up to one heartbeat late and sent with the next, which must fit in half an interval."""
+STEP_US = 250_000
+"""A larger change of the wall clock against the monotonic clock changes all reported times."""
+
+_CURSOR = re.compile(r"(.{1,128})-([0-9]{1,18})-([0-9]{1,18})")
+
+
+class ActivityRecorder:
+    """The activity of the cluster as one node sees it. Failures are logged, never raised into the caller's
+    loop iteration (rule 31)."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        instruments: Instruments,
+        properties: Callable[[], Mapping[str, int]],
+        cluster_clock: ClusterClock,
+        *,
+        steady_us: Callable[[], int],
+        wall_us: Callable[[], int],
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`properties` returns those of the node's storage."""
+        core, now = replica.core, steady_us()
+        self._replica = replica
+        self._node_id = core.node_id
+        self._instruments = instruments
+        self._properties = properties
+        self._cluster_clock = cluster_clock
+        self._steady_us = steady_us
+        self._wall_us = wall_us
+        self._log = log
+        self._failures = LogBackoff(steady_us)
+        self._interval_us = max(INTERVAL_US, INTERVAL_BEATS_MIN * core.config.heartbeat_us)
+        self._traffic = TrafficHistory(WINDOW_US, WINDOW_US // self._interval_us + 1)
+        self._lag = ReplicaLag()
+        self._failovers = FailoverWatch(
+            core.registry,
+            core.detector,
+            heartbeat_us=core.config.heartbeat_us,
+            suspicion_us=core.config.suspicion_us,
+            now=now,
+        )
+        self._totals = self._read_totals(now)
+        self._interval = self._median_us(now) // self._interval_us
+        self._is_row_open = False
+        self._started_us = wall_us()
+        self._offset_us = self._started_us - now
+        """The wall clock minus the monotonic clock."""
+        self._steps = 0
+
+    # -- inputs
+
+    def heard(self, peer: str, beat: Beat) -> None:
+        """A peer's heartbeat has passed the checks of consensus."""
+        if self._replica.registry.get_node(peer) is not None:
+            now = self._steady_us()
+            self._failovers.heard(peer, now)
+            self._lag.heard(peer, beat.groups, now)
+            self._traffic.add(peer, beat.sample)
+        self.look()
+
+    def sent(self) -> None:
+        """This node has sent its heartbeats."""
+        self._lag.heard(self._node_id, self._replica.sent_groups, self._steady_us())
+        self.look()
+
+    def lost(self, peer: str) -> None:
+        """A connection with a peer broke."""
+        self._failovers.lost(peer, self._steady_us())
+        self.look()
+
+    def look(self) -> None:
+        """Record the changes of leaders and node states since the last call."""
+        try:
+            for node in self._failovers.look(self._steady_us()):
+                self._traffic.forget(node)
+                self._lag.forget(node)
+        except Exception:
+            self._failed()
+
+    def tick(self) -> None:
+        """Take a sample or close a row if that is due. Call this once per heartbeat interval."""
+        self.look()
+        now = self._steady_us()
+        interval, elapsed_us = divmod(self._median_us(now), self._interval_us)
+        if interval != self._interval:
+            self._interval = interval
+            try:
+                self._take_sample(now)
+            except Exception:
+                self._failed()
+        if self._is_row_open and elapsed_us >= self._interval_us // 2:
+            self._is_row_open = False
+            self._traffic.close_row(self._totals.at)
+            self._failovers.timeline.drop_until(now - WINDOW_US)
+
+    def _median_us(self, now: int) -> int:
+        wall_us = self._wall_us()
+        return wall_us - self._cluster_clock.difference(wall_us, now)
+
+    def _take_sample(self, now: int) -> None:
+        before, self._totals = self._totals, self._read_totals(now)
+        self._is_row_open = True
+        sample = sample_between(abs(self._interval), before, self._totals, self._properties())
+        self._replica.sample = tuple(sample)
+        self._traffic.add(self._node_id, sample)
+
+    def _read_totals(self, now: int) -> Totals:
+        snapshot, empty = self._instruments.snapshot(), Histogram()
+        appends, reads = (snapshot.histograms.get(name, empty).counts() for name in (COMMIT, QUERY))
+        of_users = list(map(sub, reads, self._instruments.system_reads.counts()))
+        return Totals(now, snapshot.events_ingested, appends, of_users)
+
+    def _failed(self) -> None:
+        if self._failures.holds():
+            self._log.exception("recording the cluster's activity failed")
+
+    # -- the response
+
+    def report(self, after: str = "", *, redacted: bool = False) -> ClusterActivity:
+        """What is new since the response with the cursor `after`, or the whole history if this node cannot
+        continue from that cursor. `redacted` leaves out the samples and the lag."""
+        self.look()
+        now, timeline = self._steady_us(), self._failovers.timeline
+        self._follow_wall_clock(now)
+        seen = self._seen(after)
+        rows_seen, changes_seen = seen or (0, 0)
+        leaders, states, records = timeline.after(changes_seen)
+        changes = sorted(map(self._change, records), key=attrgetter("time_ms"))
+        now_ms, since_ms = self._ms(now), self._ms(timeline.since)
+        initial_ms = since_ms if seen is None else changes[0].time_ms if changes else now_ms
+        rows = [] if redacted else self._traffic.after(rows_seen)
+        return ClusterActivity(
+            node=self._node_id,
+            now_ms=now_ms,
+            since_ms=since_ms,
+            interval_ms=self._interval_us // 1000,
+            cursor=f"{self._epoch}-{self._traffic.count}-{timeline.count}",
+            complete=seen is None,
+            redacted=redacted,
+            samples=[TrafficSample(self._ms(row.at), row.nodes) for row in rows],
+            initial=InitialState(initial_ms, leaders, states),
+            changes=changes,
+            lag=[] if redacted else self._lag.of(timeline.leaders, self._replica.core.detector.is_up),
+        )
+
+    def continues(self, cursor: str) -> bool:
+        """Whether `report` would return only what is new since this cursor."""
+        return self._seen(cursor) is not None
+
+    @property
+    def _epoch(self) -> str:
+        """Identifies this run of this node, and the wall times that it reports."""
+        return f"{self._node_id}-{self._started_us:x}-{self._steps}"
+
+    def _follow_wall_clock(self, now: int) -> None:
+        offset_us = self._cluster_clock.time(self._wall_us(), now) - now
+        if abs(offset_us - self._offset_us) > STEP_US:
+            self._offset_us = offset_us
+            self._steps += 1
+
+    def _seen(self, cursor: str) -> tuple[int, int] | None:
+        """The numbers of rows and changes that a cursor has passed, if this node can continue from it."""
+        match = _CURSOR.fullmatch(cursor)
+        if match is None or match[1] != self._epoch:
+            return None
+        rows, changes = int(match[2]), int(match[3])
+        can_continue = rows <= self._traffic.count and self._failovers.timeline.continues(changes)
+        return (rows, changes) if can_continue else None
+
+    def _change(self, record: Record) -> LeaderChange | NodeChange:
+        time_ms = self._ms(max(record.at, self._failovers.timeline.since))
+        if isinstance(record, LeaderRecord):
+            return LeaderChange(time_ms, record.partition, record.leader, record.term)
+        return NodeChange(time_ms, record.node, record.state)
+
+    def _ms(self, at: int) -> int:
+        return (at + self._offset_us) // 1000
