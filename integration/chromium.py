@@ -1,0 +1,19 @@
+"""How Playwright starts the machine's own Chromium. `scripts/deploy-tools` installs it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from typing import Any
+
+from integration.deploy.tools import unavailable
+
+_NAMES = ("chromium", "chromium-browser", "google-chrome")
+
+
+def launch_options() -> dict[str, Any]:
+    """The arguments of `chromium.launch`. Without a browser, the test is skipped, or fails in CI."""
+    program = os.environ.get("CHROMIUM") or next(filter(None, map(shutil.which, _NAMES)), None)
+    if program is None:
+        unavailable("needs Chromium on the PATH or in $CHROMIUM: run scripts/deploy-tools")
+    return {"executable_path": program, "args": ["--disable-gpu", "--disable-quic"]}

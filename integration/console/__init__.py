@@ -1,0 +1,1 @@
+"""The web console in a real browser. The folder is a package so that its shared fixtures end with it."""

@@ -1,0 +1,104 @@
+"""One browser and two clusters for all tests of the console.
+
+The tests use Playwright's synchronous API, which occupies the main thread's event loop. So no test or
+fixture here can be `async` (use `cluster.run`), and Playwright stops when this folder's tests have ended.
+The clusters are shared: give streams, groups and users names that no other test uses.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
+
+from integration.chromium import launch_options
+from integration.console.nodes import USERS_FILE, Nodes, running
+from integration.harness import PATIENCE_S
+from tests.orphans import children, kill_leaked
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Keep this folder's tests together in a shuffled run, so that the shared fixtures start once."""
+    folder = Path(__file__).parent
+    items.sort(key=lambda item: item.path.parent == folder)
+
+
+@pytest.fixture(autouse=True, scope="package")
+def _leaves_no_process() -> Iterator[None]:
+    """Replaces the check after each test, because a restarted node outlives the test that killed it."""
+    before = children()
+    yield
+    left = kill_leaked(before)
+    assert not left, "left running: " + "; ".join(left)
+
+
+@pytest.fixture(scope="package")
+def browser() -> Iterator[Browser]:
+    options = launch_options()
+    expect.set_options(timeout=PATIENCE_S * 1000)
+    with sync_playwright() as playwright, playwright.chromium.launch(**options) as browser:
+        yield browser
+
+
+@pytest.fixture(scope="package")
+def _three_nodes(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    with running(tmp_path_factory.mktemp("cluster"), 3) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def cluster(_three_nodes: Nodes) -> Nodes:
+    """Three settled nodes without users. A test may leave nodes killed or paused."""
+    _three_nodes.restore()
+    return _three_nodes
+
+
+@pytest.fixture(scope="package")
+def secured(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    """One node that requires a token; see `sign_in` and `Nodes.add_user`."""
+    with running(tmp_path_factory.mktemp("secured"), 1, auth={"users_file": USERS_FILE}) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def allowed_errors() -> list[str]:
+    """Regular expressions for the errors that a test expects in the browser's log, such as `net::ERR_`
+    after a kill, or `status of 404`."""
+    return []
+
+
+@pytest.fixture
+def page(browser: Browser, allowed_errors: list[str]) -> Iterator[Page]:
+    """A new tab with empty storage. An error in its log fails the test, except `allowed_errors`."""
+    errors: list[str] = []
+
+    def on_message(message: ConsoleMessage) -> None:
+        if message.type == "error":
+            errors.append(f"{message.text} {message.location['url']}")
+
+    with browser.new_context(
+        viewport={"width": 1280, "height": 900}, permissions=["clipboard-read", "clipboard-write"]
+    ) as context:
+        context.set_default_timeout(PATIENCE_S * 1000)
+        context.on("console", on_message)
+        context.on("weberror", lambda found: errors.append(f"uncaught: {found.error.stack or found.error}"))
+        yield context.new_page()
+    assert [one for one in errors if not any(re.search(allowed, one) for allowed in allowed_errors)] == []
+
+
+@pytest.fixture
+def sign_in(page: Page, secured: Nodes, allowed_errors: list[str]) -> Callable[..., None]:
+    """`sign_in(token, route)` opens a route of the secured cluster through the sign-in form."""
+    allowed_errors.append(r"status of 401 .*/v1/me$")
+
+    def sign_in(token: str, route: str = "/") -> None:
+        page.goto(secured.url(route))
+        page.get_by_label("Access token").fill(token)
+        page.get_by_role("button", name="Sign in").click()
+        expect(page.get_by_role("button", name="Sign out")).to_be_visible()
+
+    return sign_in

@@ -1,0 +1,140 @@
+"""A real cluster with a blocking interface, for tests that use Playwright's synchronous API."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import threading
+from collections.abc import Coroutine, Iterator
+from contextlib import AsyncExitStack, contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+import aiohttp
+import yaml
+
+from allsource.cli.control.cluster import ClusterProcess, write_config
+from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
+from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Answer, wait_for
+
+T = TypeVar("T")
+USERS_FILE = "users.yaml"
+
+
+class Nodes:
+    """The nodes `n1`, `n2`, ... Their `ClusterProcess` lives on an event loop in another thread."""
+
+    def __init__(self, process: ClusterProcess, loop: asyncio.AbstractEventLoop) -> None:
+        self.process = process
+        self._loop = loop
+        self._users: dict[str, dict[str, Any]] = {}
+        self._paused: set[str] = set()
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> Any:
+        """Start a coroutine on the cluster's loop, and return its `concurrent.futures.Future`."""
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the cluster's loop, such as one that uses a `Client` or `process`."""
+        result: T = self.spawn(coroutine).result()
+        return result
+
+    def url(self, route: str = "/", node: str = "n1") -> str:
+        """The address of a console route, such as `/stream?id=order-1`."""
+        return self.process.url(node, f"/ui/#{route}")
+
+    def call(self, method: str, path: str, body: Any = None, node: str = "n1") -> Answer:
+        """Send a request that is signed with the cluster secret. A body of bytes is sent as it is."""
+
+        async def send() -> Answer:
+            async with self.process.http.request(
+                method,
+                self.process.url(node, path),
+                data=body if body is None or isinstance(body, bytes) else json.dumps(body).encode(),
+                headers={} if body is None else {"Content-Type": "application/json"},
+                timeout=aiohttp.ClientTimeout(total=PATIENCE_S),
+            ) as response:
+                return response.status, await response.json()
+
+        return self.run(send())
+
+    def append(self, stream: str, *events: dict[str, Any], node: str = "n1") -> Any:
+        """Append events such as `{"type": "Placed", "data": {}}`, and return the response."""
+        path = f"/v1/streams/{quote(stream, safe='')}/events"
+        status, body = self.call("POST", path, {"events": events}, node)
+        assert status == 201, body
+        return body
+
+    def kill(self, *nodes: str) -> None:
+        """`kill -9` these nodes, or all."""
+        self.process.kill(*nodes)
+        self.run(self.process.ended(*nodes or self.process.ids))
+
+    def pause(self, node: str) -> None:
+        """Stop a node's process, so that it accepts connections and never responds."""
+        self._paused.add(node)
+        self.process.nodes[node].pause()
+
+    def restore(self) -> None:
+        """Resume or start the nodes that are not running, and wait until the cluster has settled."""
+        while self._paused:
+            self.process.nodes[self._paused.pop()].resume()
+        for node in self.process.nodes.values():
+            if not node.running:
+                node.start()
+        self.run(self.process.settled(PATIENCE_S))
+
+    def add_user(self, name: str, *grants: dict[str, list[str]]) -> str:
+        """Add or replace a user with grants such as `{"roles": ["read"], "streams": ["order-*"]}`. Returns
+        its token once every node accepts it."""
+        token = AccessToken(name, secrets.token_bytes(SECRET_BYTES))
+        self._users[name] = {"name": name, "tokens": [f"sha256:{token.digest}"], "grants": list(grants)}
+        write_users(self.process.config.parent, list(self._users.values()))
+
+        async def is_accepted() -> bool:
+            async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token.text}"}) as http:
+                for node in self.process.ids:
+                    async with http.get(self.process.url(node, "/v1/cluster")) as response:
+                        if response.status != 200:
+                            return False
+            return True
+
+        self.run(wait_for(self.process, is_accepted, f"the nodes to accept {name}"))
+        return token.text
+
+    def remove_user(self, name: str) -> None:
+        """Remove a user. The nodes notice within a second or two."""
+        del self._users[name]
+        write_users(self.process.config.parent, list(self._users.values()))
+
+
+def write_users(directory: Path, users: list[dict[str, Any]]) -> None:
+    draft = directory / f"{USERS_FILE}.new"
+    draft.touch(mode=0o600)
+    draft.write_text(yaml.safe_dump(users))
+    draft.replace(directory / USERS_FILE)
+
+
+@contextmanager
+def running(directory: Path, count: int, **settings: Any) -> Iterator[Nodes]:
+    """A settled cluster. With `auth={"users_file": USERS_FILE}` it has a users file, at first empty."""
+    if "auth" in settings:
+        write_users(directory, [])
+    ids = [f"n{number}" for number in range(1, count + 1)]
+    settings = {"cluster_name": "console", "secret": SECRET, "client_secret": CLIENT_SECRET, **settings}
+    loop, stack = asyncio.new_event_loop(), AsyncExitStack()
+    nodes = Nodes(ClusterProcess(write_config(directory, ids, **settings), poll_s=0.1), loop)
+    thread = threading.Thread(target=loop.run_forever, daemon=True)
+    thread.start()
+    try:
+        nodes.run(stack.enter_async_context(nodes.process))
+        nodes.restore()
+        yield nodes
+    finally:
+        nodes.run(stack.aclose())
+        nodes.run(loop.shutdown_default_executor())
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.close()

@@ -1,0 +1,144 @@
+/** Who is signed in, what that user may do, and the cluster's latest status, which one poll fetches for all views. */
+
+import { ApiError, authenticate, get } from "./api.js";
+import { currentBase, learnMembers, tryHome } from "./connection.js";
+import { poll } from "./poll.js";
+
+const TOKEN_KEY = "allsource.token";
+const STATUS_MS = 2000;
+const STATUS_TIMEOUT_MS = 3000;
+const GRANTS_MS = 15_000;
+const NODE_COLORS = 8;
+
+const updates = new EventTarget();
+const colors = new Map();
+let identity = null;
+let status = null;
+let polling = new AbortController();
+let onChange = () => {};
+
+/** The response to `GET /v1/me`; null while nobody is signed in. */
+export function me() {
+  return identity;
+}
+
+/** Whether this tab has an access token. */
+export function hasToken() {
+  return sessionStorage.getItem(TOKEN_KEY) !== null;
+}
+
+/**
+ * Whether the user has a role: on `name` if one is given, otherwise on anything. A name that ends in `*` asks
+ * for everything with that prefix. This only decides what to show; the node checks every request.
+ * @param {"streams"|"tags"|"groups"} kind What the name refers to.
+ */
+export function can(role, name, kind = role === "consume" ? "groups" : "streams") {
+  if (!identity) return false;
+  if (kind === "streams" && name?.startsWith("$")) return role === "read" && (identity.unrestricted || can("ops"));
+  const covers = (pattern) => (pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name);
+  return identity.grants.some((grant) => grant.roles.includes(role) && (name == null || grant[kind].some(covers)));
+}
+
+/** The latest response to `GET /v1/cluster`. Views are rendered only after the first one. */
+export function cluster() {
+  return status;
+}
+
+/** Call `callback` with the cluster's status: at once, and after each poll until the signal aborts. */
+export function onCluster(callback, signal) {
+  updates.addEventListener("status", () => callback(status), { signal });
+  if (status && !signal?.aborted) callback(status);
+}
+
+/** A node's colour, as a CSS value. It stays the same while the page is open. */
+export function nodeColor(id) {
+  if (id == null) return "var(--muted)";
+  if (!colors.has(id)) colors.set(id, colors.size % NODE_COLORS);
+  return `var(--node-${colors.get(id)})`;
+}
+
+/**
+ * Resume this tab's session, or start one without a token if the cluster allows that.
+ * @param {function(string=)} callback Called when the user or the grants change; with the reason if a token
+ *   is no longer valid.
+ */
+export async function start(callback) {
+  onChange = callback;
+  try {
+    await begin(sessionStorage.getItem(TOKEN_KEY));
+  } catch (error) {
+    if (error.status !== 401) throw error;
+    end();
+  }
+}
+
+/** Sign in. Throws an ApiError, and changes nothing, if the node rejects the token. */
+export async function signIn(token) {
+  if (!/^[\x20-\x7e]+$/.test(token)) {
+    throw new ApiError(401, { error: "unauthorized", message: "An access token has only ASCII characters." });
+  }
+  try {
+    await begin(token);
+  } catch (error) {
+    authenticate(sessionStorage.getItem(TOKEN_KEY), checkIdentity);
+    throw error;
+  }
+}
+
+/** Forget the token. The session continues anonymously if the cluster allows that. */
+export async function signOut() {
+  const allowsAnonymous = identity.auth_mode !== "required";
+  sessionStorage.removeItem(TOKEN_KEY);
+  if (allowsAnonymous) await begin(null).catch(end);
+  else end();
+}
+
+async function begin(token) {
+  authenticate(token, () => {});
+  const found = await get("/v1/me", null, { timeoutMs: STATUS_TIMEOUT_MS });
+  await fetchStatus();
+  identity = found;
+  if (token) sessionStorage.setItem(TOKEN_KEY, token);
+  authenticate(token, checkIdentity);
+  polling.abort();
+  const { signal } = (polling = new AbortController());
+  const later = (fn, ms) => setTimeout(() => poll(fn, ms, signal), ms);
+  later(() => fetchStatus(signal), STATUS_MS);
+  later(tryHome, STATUS_MS);
+  later(checkIdentity, GRANTS_MS);
+  onChange();
+}
+
+function end() {
+  const reason = hasToken() ? "Your access token is no longer valid. Sign in again to continue." : undefined;
+  polling.abort();
+  sessionStorage.removeItem(TOKEN_KEY);
+  authenticate(null, () => {});
+  identity = status = null;
+  onChange(reason);
+}
+
+async function fetchStatus(signal) {
+  status = await get("/v1/cluster", null, { signal, timeoutMs: STATUS_TIMEOUT_MS });
+  learnMembers(status, currentBase());
+  for (const node of status.nodes) nodeColor(node.id);
+  updates.dispatchEvent(new Event("status"));
+}
+
+let isChecking = false;
+
+/** A 401 can also mean that a grant was revoked during the request, so only `/v1/me` ends a session. */
+async function checkIdentity() {
+  if (isChecking || !identity) return;
+  isChecking = true;
+  try {
+    const found = await get("/v1/me", null, { signal: polling.signal });
+    if (JSON.stringify(found) === JSON.stringify(identity)) return;
+    identity = found;
+    onChange();
+  } catch (error) {
+    if (error.status === 401) end();
+  } finally {
+    isChecking = false;
+  }
+}

@@ -1,0 +1,78 @@
+/** Starts the console and renders the view of each route. All views load now: the node may be gone later. */
+
+import { h } from "./lib/dom.js";
+import { renderMasthead, startMasthead } from "./lib/masthead.js";
+import { sleep } from "./lib/poll.js";
+import { current, href, onNavigate } from "./lib/router.js";
+import { me, start } from "./lib/session.js";
+import { card, empty, errorBox, loading, page } from "./lib/ui.js";
+import * as groups from "./views/groups.js";
+import * as operations from "./views/operations.js";
+import * as overview from "./views/overview.js";
+import { renderSignIn } from "./views/sign-in.js";
+import * as streams from "./views/streams.js";
+import * as timeline from "./views/timeline.js";
+
+const RETRY_MS = 2000;
+const ROUTES = new Map([overview, timeline, streams, groups, operations].flatMap((view) => Object.entries(view.routes)));
+
+const main = document.getElementById("main");
+let view = new AbortController();
+
+/** End the current view, and return the element and the signal for the next one. */
+function nextView() {
+  view.abort();
+  view = new AbortController();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  const root = h("div");
+  main.replaceChildren(root);
+  renderMasthead();
+  return { root, signal: view.signal };
+}
+
+async function render(reason) {
+  const { root, signal } = nextView();
+  if (!me()) return renderSignIn(root, { reason });
+  const { path, params } = current();
+  try {
+    await (ROUTES.get(path) ?? renderNotFound)(root, params, signal);
+  } catch (error) {
+    if (signal.aborted) return;
+    root.replaceChildren(page("This page did not load", null, errorBox(error, render)));
+    if (error.name !== "ApiError") reportError(error);
+  }
+}
+
+function renderNotFound(root) {
+  const hint = h("a", { href: href("/") }, "Go to the overview");
+  root.append(page("Page not found", null, card(null, empty("The console has no page at this address.", hint))));
+}
+
+function navigate() {
+  main.focus({ preventScroll: true }); // before the view, which may focus one of its controls
+  scrollTo(0, 0);
+  render();
+}
+
+document.getElementById("skip").addEventListener("click", (event) => {
+  event.preventDefault(); // the hash holds the route
+  main.focus();
+});
+
+// Leaving a view aborts its requests, which is not an error.
+addEventListener("unhandledrejection", (event) => {
+  if (event.reason?.name === "AbortError") event.preventDefault();
+});
+
+startMasthead(() => renderSignIn(nextView().root, { cancel: navigate }));
+nextView().root.append(loading());
+for (;;) {
+  try {
+    await start(render);
+    break;
+  } catch (error) {
+    nextView().root.append(page("Connecting", { subtitle: "The console keeps trying." }, errorBox(error)));
+    await sleep(RETRY_MS);
+  }
+}
+onNavigate(navigate);
