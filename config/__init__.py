@@ -3,6 +3,7 @@
 * `schema`: every setting with its meaning, unit and default.
 * `backends`: the capabilities of each storage backend.
 * `values`: the kinds of value (sizes, durations, ...) and their syntax.
+* `addresses`: hosts and addresses as text.
 * `connection_string`: the syntax of PostgreSQL connection strings.
 * `listening`: where a node listens, and which node belongs to a machine.
 * `rules`: constraints between settings.

@@ -40,6 +40,7 @@ MAY_IMPORT = {
     "allsource.config": ("allsource.config",),
     "allsource.storage": (
         "allsource.storage",
+        "allsource.config.addresses",
         "allsource.config.schema",
         "allsource.config.compat",
         "allsource.config.connection_string",
@@ -60,6 +61,7 @@ MAY_IMPORT = {
         "allsource.client",
         "allsource.cluster.protocol",
         "allsource.cluster.sockets",
+        "allsource.config.addresses",
         "allsource.config.compat",
         "allsource.config.text_file",
         "allsource.storage.concurrency",
