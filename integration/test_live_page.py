@@ -5,20 +5,32 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
+from collections.abc import AsyncIterator
+
+import pytest
+from playwright.async_api import Page, async_playwright
 
 from allsource.cli.control.ports import free_ports
 from allsource.client import Client, NewEvent
-from integration.browser import Page, needs_browser, opened
+from integration.chromium import launch_options
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
 from integration.test_examples import serving
 
-SHOWN = 'Array.from(document.querySelectorAll("#orders li"), line => line.textContent)'
+
+@pytest.fixture
+async def page() -> AsyncIterator[Page]:
+    options = launch_options()
+    async with async_playwright() as playwright, await playwright.chromium.launch(**options) as browser:
+        page = await browser.new_page()
+        page.set_default_timeout(PATIENCE_S * 1000)
+        yield page
 
 
 async def shows(page: Page, count: int) -> list[str]:
     """The orders on the page, once it shows the given number."""
-    await page.until(f"{SHOWN}.length >= {count}")
-    return list(await page.run(SHOWN))
+    orders = page.locator("#orders li")
+    await orders.nth(count - 1).wait_for(state="attached")
+    return await orders.all_text_contents()
 
 
 def check(found: list[str], count: int) -> None:
@@ -31,8 +43,7 @@ def check(found: list[str], count: int) -> None:
     assert all(numbers == sorted(numbers) for numbers in of_table.values())
 
 
-@needs_browser
-async def test_a_page_misses_nothing_when_a_node_or_its_server_dies(clusters: Clusters) -> None:
+async def test_a_page_misses_nothing_when_a_node_or_its_server_dies(page: Page, clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     (port,) = free_ports(1)
     async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
@@ -42,7 +53,8 @@ async def test_a_page_misses_nothing_when_a_node_or_its_server_dies(clusters: Cl
                 item = json.dumps([number % 7, number])
                 await client.append(f"table-{number % 7}", NewEvent.json("MealOrdered", {"item": item}))
 
-        async with serving(cluster, port) as server, opened(f"http://127.0.0.1:{port}") as page:
+        async with serving(cluster, port) as server:
+            await page.goto(f"http://127.0.0.1:{port}")
             ordering = asyncio.create_task(order(0, 200))
             await shows(page, 20)
             cluster.kill("n2")
@@ -51,6 +63,6 @@ async def test_a_page_misses_nothing_when_a_node_or_its_server_dies(clusters: Cl
             await ordering
             async with serving(cluster, port):
                 check(await shows(page, 200), 200)
-                await page.run('document.querySelector("input").value = "<b>tea</b>"')
-                await page.run('document.querySelector("button").click()')
+                await page.locator("input").fill("<b>tea</b>")
+                await page.get_by_role("button").click()
                 assert (await shows(page, 201))[-1] == "<b>tea</b>"
