@@ -18,6 +18,7 @@ nav:
       - Install: install.md
       - Platforms: platforms.md
       - Tutorial: tutorial.md
+      - The demo: demo.md
       - Concepts: concepts.md
       - Guarantees: guarantees.md
       - Limits: limits.md

@@ -5,6 +5,7 @@
 - `watch` polls the nodes' status; `sampling` adds process and disk statistics.
 - `lines` is the display for pipes and JSON; `table` is the display for terminals.
 - `overview` and `layout` (both pure) compute the table's content.
+- `demo` runs the sample traffic of `--demo`, which `shop` (pure) defines.
 
 In production, run each `allsource node` under the machine's own supervisor.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import signal
 import subprocess
 import sys
@@ -21,6 +22,7 @@ from allsource.cli.launch.watch import watch
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import note, to_type
 from allsource.cli.postgres_check import require_driver
+from allsource.cli.targets import connect
 from allsource.cli.web import web_of
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import exposures
@@ -39,13 +41,18 @@ RESTART_HELP = (
     "Restart a node that exits, with a backoff of 0.5 to 10 s. Gives up on a node that exits with an"
     f" error {FAILURES_MAX} times in a row."
 )
+DEMO_HELP = (
+    "Add light sample traffic and a consumer group, all named demo-*. Writes nothing to a cluster that has"
+    " other data and no earlier demo."
+)
 
 
 @click.command()
 @click.argument("file", type=EXISTING_FILE, required=False)
 @click.option("--restart", is_flag=True, help=RESTART_HELP)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line for each occurrence.")
-def launch(file: Path | None, restart: bool, as_json: bool) -> int:
+@click.option("--demo", is_flag=True, help=DEMO_HELP)
+def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) -> int:
     """Run every node of FILE on this machine until Ctrl-C.
 
     If there is no config file, creates ./allsource.yaml for three nodes on free ports, as `allsource init`
@@ -62,7 +69,7 @@ def launch(file: Path | None, restart: bool, as_json: bool) -> int:
     reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
     for sentence in exposures(file):
         note(f"allsource: warning: {sentence}")
-    return asyncio.run(_launch(settings, file, restart=restart, as_json=as_json))
+    return asyncio.run(_launch(settings, file, restart=restart, as_json=as_json, demo=demo))
 
 
 def _require_one_machine(settings: Settings, file: Path) -> None:
@@ -78,14 +85,21 @@ def _require_one_machine(settings: Settings, file: Path) -> None:
                 )
 
 
-async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: bool) -> int:
+async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: bool, demo: bool) -> int:
     children = _children(settings, config)
     with contextlib.ExitStack() as stack:
         display = _display(settings, config, children, stack, as_json=as_json)
         supervisor = Supervisor(children, display, restart=restart)
+        demos = [asyncio.create_task(_demo(settings, children, display))] if demo else []
+
+        def stop() -> None:
+            for task in demos:
+                task.cancel()
+            supervisor.stop()
+
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            loop.add_signal_handler(number, supervisor.stop)
+            loop.add_signal_handler(number, stop)
         web = web_of(settings)
         watching = asyncio.create_task(
             keep_running(lambda: watch(children, display, web, config), "watching the nodes")
@@ -93,11 +107,22 @@ async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: b
         try:
             status = await supervisor.run()
         finally:
-            watching.cancel()
-            await asyncio.gather(watching, return_exceptions=True)
+            for task in (watching, *demos):
+                task.cancel()
+            await asyncio.gather(watching, *demos, return_exceptions=True)
     if status:
         note(f"allsource: {all_exited_message(children)}")
     return status
+
+
+async def _demo(settings: Settings, children: Sequence[Child], display: Display) -> None:
+    """Run the demo once our own nodes serve. Until then, another cluster may hold their ports."""
+    from allsource.cli.launch.demo import run_demo
+
+    logging.getLogger("allsource.consumer").disabled = True  # the failures are intended
+    while {child.serves for child in children if child.is_up} != {True}:  # noqa: ASYNC110
+        await asyncio.sleep(0.2)
+    await keep_running(lambda: run_demo(connect(settings), display.advise), "the demo")
 
 
 def _children(settings: Settings, config: Path) -> list[Child]:
