@@ -29,11 +29,13 @@ from typing import NamedTuple, Protocol, TypeGuard
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    ListStreams,
     MarkState,
     MemberBeat,
     MemberShare,
     PageRead,
     PartitionPage,
+    ReadMark,
     ReadRequest,
     ReadStream,
     StreamPage,
@@ -58,6 +60,7 @@ from allsource.storage.model.errors import (
     ShuttingDown,
 )
 from allsource.storage.model.history import Lineage, end_of, history_at, stamped
+from allsource.storage.model.partition import OWN
 
 Answer = Found | MemberShare
 
@@ -291,7 +294,7 @@ class Reads:
         except Exception as error:  # a read has no side effects, so only this read fails
             answer = self._on_fault(error)
         if not context.waits:
-            self._instruments.read_took(self._now_us() - context.started_us)
+            self._instruments.read_took(self._now_us() - context.started_us, _is_system_read(request))
         elif _is_empty_at_end(answer) and self.long_polls.may_wait(context):
             resumed = _read_after(request, answer)
             if resumed == request or context.has_waited:  # else report the filtered events now
@@ -381,6 +384,15 @@ def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
     assert isinstance(request, PageRead)
     following = newest_of(page) + 1
     return request if following <= max(request[1], 1) else read_from(request, following)
+
+
+def _is_system_read(request: ReadRequest) -> bool:
+    """Whether a read is for system streams, marks or a consumer group's coordinator."""
+    if isinstance(request, ReadStream):
+        return request.stream.startswith(OWN)
+    if isinstance(request, ListStreams):
+        return request.prefix.startswith(OWN)
+    return isinstance(request, ReadMark | MemberBeat)
 
 
 def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:

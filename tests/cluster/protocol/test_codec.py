@@ -356,6 +356,15 @@ def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
     assert decode_beat([*listed, "new"]) == beat
 
 
+def test_a_heartbeat_may_have_a_sample() -> None:
+    beat = replace(BEAT, sample=(1, 2_000_000, 7))
+    listed = unpack(encode_beat(beat))
+    assert decode_beat(listed) == beat
+    assert decode_beat(listed[:-1]) == BEAT, "as release 103af6a sends it"
+    for sample in (None, [-1], [1.5], [True], [[1]], [0] * 65):
+        assert refusal(decode_beat, msgpack.packb([*listed[:-1], sample])).code == "malformed"
+
+
 def test_fields_missing_from_an_earlier_version_get_defaults() -> None:
     elements = {"one": UINT, "two": UINT, "three": STR}
     shape = Shape("a thing", tuple, elements, later={"two": 2, "three": "?"})
