@@ -1,3 +1,35 @@
-import { page } from "../lib/ui.js";
+/** The Operations view. Each tab is a module in operations/, and is shown only to users who may use it. */
 
-export const routes = { "/operations": (root) => root.append(page("Operations")) };
+import { h } from "../lib/dom.js";
+import { href } from "../lib/router.js";
+import { can } from "../lib/session.js";
+import { card, empty, page, tabs } from "../lib/ui.js";
+import { renderAudit } from "./operations/audit.js";
+import { renderBackups } from "./operations/backups.js";
+import { renderDeletion } from "./operations/deletion.js";
+import { renderMembership } from "./operations/membership.js";
+import { renderRetention } from "./operations/retention.js";
+import { renderScavenging } from "./operations/scavenging.js";
+
+const TABS = [
+  { id: "membership", label: "Membership", render: renderMembership, roles: ["ops", "admin"] },
+  { id: "retention", label: "Retention", render: renderRetention, roles: ["ops", "delete"] },
+  { id: "scavenging", label: "Scavenging", render: renderScavenging, roles: ["admin"] },
+  { id: "backups", label: "Backups", render: renderBackups, roles: ["ops"] },
+  { id: "audit", label: "Audit log", render: renderAudit, roles: ["ops"] },
+  { id: "delete", label: "Delete", render: renderDeletion, roles: ["delete"] },
+];
+
+export const routes = { "/operations": render };
+
+function render(root, params, signal) {
+  const allowed = TABS.filter(({ roles }) => roles.some((role) => can(role)));
+  const tab = TABS.find(({ id }) => id === params.get("tab")) ?? allowed[0] ?? TABS[0];
+  const links = allowed.map(({ id, label }) => ({ id, label, href: href("/operations", { tab: id }) }));
+  const body = h("div", { class: "stack operations" });
+  root.append(page("Operations", null, links.length > 0 && tabs(links, tab.id), body));
+  document.title = `${tab.label} · ${document.title}`;
+  root.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
+  if (allowed.includes(tab)) return tab.render(body, params, signal);
+  body.append(card(null, empty("You have no access to this page", `It needs the role ${tab.roles.join(" or ")}.`)));
+}

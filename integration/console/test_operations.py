@@ -1,0 +1,166 @@
+"""The Operations view: membership, retention, scavenging, backups and the audit log."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import Page, Route, expect
+
+from integration.console.nodes import Nodes
+
+MARKUP = "<img src=x onerror=alert(1)>"
+EVENT = {"type": "Measured", "data": {}}
+
+
+def set_policies(nodes: Nodes, *policies: dict[str, Any]) -> None:
+    assert nodes.call("PUT", "/v1/retention", {"policies": policies})[0] == 200
+
+
+def policies(nodes: Nodes) -> list[dict[str, Any]]:
+    return sorted(nodes.call("GET", "/v1/retention")[1]["policies"], key=lambda one: one["prefix"])
+
+
+@pytest.fixture
+def retaining(cluster: Nodes) -> Iterator[Nodes]:
+    yield cluster
+    set_policies(cluster)
+
+
+def test_membership_shows_the_moves_that_another_leader_reports(page: Page, cluster: Nodes) -> None:
+    """A real move of a small partition ends too soon to be seen, so one is added to n2's response."""
+
+    def with_move(route: Route) -> None:
+        response = route.fetch()
+        status = response.json()
+        status["partitions"][7]["commit_index"] = 4000
+        behind = [{"node": "n3", "missing_entries": 1000}]
+        status["moves"] = [
+            {"partition": 7, "voters": ["n2"], "wanted": ["n2", "n3"], "catching_up": behind}
+        ]
+        route.fulfill(response=response, json=status)
+
+    page.goto(cluster.url("/operations"))
+    rows = page.get_by_role("region", name="Members").get_by_role("row")
+    expect(rows).to_contain_text([re.compile(rf"{node}UpMember.*32$") for node in ("n1", "n2", "n3")])
+    expect(page.get_by_text("No replica is moving")).to_be_visible()
+
+    page.route(cluster.process.url("n2", "/v1/cluster"), with_move)
+    expect(page.get_by_role("progressbar", name="Copied to n3")).to_have_js_property("value", 0.75)
+    expect(page.get_by_role("region", name="Replica moves")).to_contain_text("1,000 entries behind")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_a_policy_is_saved_only_after_its_dry_run(
+    page: Page, retaining: Nodes, allowed_errors: list[str]
+) -> None:
+    allowed_errors.append("status of 400 .*/v1/retention")
+    prefix, huge = f"kept-{MARKUP}", {"prefix": "huge-", "max_count": 2**53 + 1}
+    retaining.append(f"{prefix}1", *[EVENT] * 5)
+    set_policies(retaining, huge)
+    page.goto(retaining.url("/operations?tab=retention"))
+    page.get_by_role("button", name="Add policy").click()
+    dialog = page.get_by_role("dialog")
+    save, limit = dialog.get_by_role("button", name="Save"), dialog.get_by_label("Events per stream")
+    dialog.get_by_label("Prefix").fill(prefix)
+    limit.fill("many")
+    limit.press("Enter")
+    expect(dialog.get_by_role("alert")).to_contain_text("max_count")
+    expect(save).to_be_disabled()
+
+    limit.fill("1")
+    limit.press("Enter")
+    expect(dialog).to_contain_text("deletes 4 events of 1 stream")
+    limit.fill("2")
+    expect(save).to_be_disabled()
+    limit.press("Enter")
+    expect(dialog).to_contain_text("deletes 3 events of 1 stream")
+    assert policies(retaining) == [huge]
+    save.click()
+    row = page.get_by_role("row").filter(has_text=prefix)
+    expect(row).to_be_visible()
+    assert policies(retaining) == [huge, {"prefix": prefix, "max_count": 2}]
+
+    row.get_by_role("button", name="Remove").click()
+    save.click()
+    expect(row).to_be_hidden()
+    assert policies(retaining) == [huge]
+
+
+def test_saving_a_policy_does_not_undo_a_concurrent_change(
+    page: Page, retaining: Nodes, allowed_errors: list[str]
+) -> None:
+    allowed_errors.append("status of 412")
+    mine, theirs = {"prefix": "mine-", "max_age": "30d"}, {"prefix": "theirs-", "max_age": "1d"}
+    set_policies(retaining, mine)
+    page.goto(retaining.url("/operations?tab=retention"))
+    page.get_by_role("button", name="Edit").click()
+    page.get_by_label("Maximum age").fill("60d")
+    page.get_by_role("button", name="Preview").click()
+    expect(page.get_by_role("button", name="Save")).to_be_enabled()
+
+    set_policies(retaining, mine, theirs)
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("dialog")).to_contain_text("nothing was saved")
+    assert policies(retaining) == [mine, theirs]
+    page.get_by_role("button", name="Preview").click()
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("dialog")).to_be_hidden()
+    assert policies(retaining) == [{**mine, "max_age": "60d"}, theirs]
+
+
+def test_the_button_scavenges_every_node(page: Page, cluster: Nodes) -> None:
+    page.goto(cluster.url("/operations?tab=scavenging"))
+    page.get_by_role("button", name="Scavenge now").click()
+    expect(page.get_by_role("row").filter(has_text="Finished")).to_have_count(3)
+    for node in cluster.process.ids:
+        report = cluster.call("GET", "/v1/scavenge", node=node)[1]
+        assert report["finished"] == report["requested"] > 0
+
+
+def test_backups_show_the_newest_that_any_node_knows(page: Page, cluster: Nodes) -> None:
+    page.goto(cluster.url("/operations?tab=backups"))
+    expect(page.get_by_text("No backup yet")).to_be_visible()
+    for node, hours in (("n1", 9.5), ("n3", 2.5)):
+        assert cluster.call("POST", "/v1/backup/done", {"age_s": hours * 3600}, node)[0] == 200
+    assert cluster.call("POST", "/v1/checkpoints", {"name": "monday"}, "n2")[0] == 201
+    try:
+        page.reload()
+        expect(page.get_by_role("region", name="Last backup")).to_contain_text("2 h ago")
+        expect(page.get_by_role("row").filter(has_text="monday")).to_contain_text("n2")
+    finally:
+        cluster.call("DELETE", "/v1/checkpoints/monday", node="n2")
+
+
+def test_the_audit_log_is_paged_with_the_newest_record_first(page: Page, cluster: Nodes) -> None:
+    streams = [f"audited-{number:02}-{MARKUP}" for number in range(30)]
+    for stream in streams:
+        cluster.append(stream, EVENT)
+        assert cluster.call("DELETE", f"/v1/streams/{quote(stream, safe='')}")[0] == 200
+    page.goto(cluster.url("/operations?tab=audit"))
+    deleted = page.get_by_role("link", name="audited-")
+    expect(deleted).to_have_text(streams[:4:-1])
+    page.get_by_role("link", name="Older").click()
+    expect(deleted).to_have_text(streams[4::-1])
+    page.get_by_role("link", name="Newer").click()
+    expect(deleted).to_have_text(streams[:4:-1])
+
+
+def test_a_user_changes_only_what_its_grant_covers(
+    page: Page, secured: Nodes, sign_in: Callable[..., None]
+) -> None:
+    secured.append("own-1", EVENT)
+    set_policies(secured, {"prefix": "own-", "max_age": "9d"}, {"prefix": "other-", "max_age": "9d"})
+    sign_in(secured.add_user("owner", {"roles": ["read", "delete"], "streams": ["own-*"]}), "/operations")
+    tabs = page.get_by_role("navigation", name="Sections").get_by_role("link")
+    expect(tabs).to_have_text(["Retention", "Delete"])
+    expect(page.get_by_role("row").filter(has_text="own-").get_by_role("button")).to_have_count(2)
+    expect(page.get_by_role("row").filter(has_text="other-").get_by_role("button")).to_have_count(0)
+
+    tabs.last.click()
+    page.get_by_label("Stream", exact=True).fill("own-1")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("heading", level=1)).to_contain_text("own-1")

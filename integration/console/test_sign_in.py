@@ -1,0 +1,84 @@
+"""Signing in and out, and what each user is shown."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from playwright.sync_api import Page, expect
+
+from integration.console.nodes import USERS_FILE, Nodes, running
+
+SignIn = Callable[..., None]
+
+
+def test_a_token_stays_in_the_tab_until_the_user_signs_out(
+    page: Page, secured: Nodes, allowed_errors: list[str]
+) -> None:
+    allowed_errors.append(r"status of 401 .*/v1/me$")
+    token = secured.add_user("ada", {"roles": ["ops"]})
+    urls: list[str] = []
+    page.on("request", lambda request: urls.append(request.url))
+    page.goto(secured.url("/operations?tab=backups"))
+    field = page.get_by_label("Access token")
+    expect(field).to_be_focused()
+    expect(page.get_by_role("navigation", name="Main").get_by_role("link")).to_have_count(0)
+
+    for wrong, complaint in (("wrong", "not valid"), ("tøken✓", "ASCII")):
+        field.fill(wrong)
+        field.press("Enter")
+        expect(page.get_by_role("alert")).to_contain_text(complaint)
+    field.fill(f" {token} ")
+    field.press("Enter")
+    expect(page.get_by_role("region", name="Last backup")).to_be_visible()
+    page.reload()
+    expect(page.get_by_role("banner")).to_contain_text("ada")
+    assert not [url for url in [*urls, page.url] if token in url]
+    assert page.evaluate("[localStorage.length, document.cookie]") == [0, ""]
+
+    page.get_by_role("button", name="Sign out").click()
+    expect(field).to_be_visible()
+    assert page.evaluate("sessionStorage.length") == 0
+
+
+def test_a_revoked_token_returns_to_the_form_and_keeps_the_route(
+    page: Page, secured: Nodes, sign_in: SignIn, allowed_errors: list[str]
+) -> None:
+    allowed_errors.append("status of 401")
+    sign_in(secured.add_user("leaver", {"roles": ["ops"]}), "/operations?tab=retention")
+    token = secured.add_user("successor", {"roles": ["ops"]})
+    secured.remove_user("leaver")
+    expect(page.get_by_text("no longer valid")).to_be_visible()
+    page.get_by_label("Access token").fill(token)
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("region", name="Retention policies")).to_be_visible()
+    expect(page.get_by_role("banner")).to_contain_text("successor")
+
+
+def test_a_reader_sees_only_the_sections_that_it_may_use(
+    page: Page, secured: Nodes, sign_in: SignIn
+) -> None:
+    token = secured.add_user("narrow", {"roles": ["read"], "streams": ["order-*"]})
+    sign_in(token, "/operations?tab=audit")
+    links = page.get_by_role("navigation", name="Main").get_by_role("link")
+    expect(links).to_have_text(["Overview", "Timeline", "Streams"])
+    expect(page.get_by_text("no access")).to_be_visible()
+
+
+def test_signing_in_is_optional_while_anonymous_callers_are_allowed(page: Page, tmp_path: Path) -> None:
+    with running(tmp_path, 1, auth={"users_file": USERS_FILE, "anonymous": "allow"}) as nodes:
+        token = nodes.add_user("grace", {"roles": ["read"]})
+        page.goto(nodes.url("/operations"))
+        members = page.get_by_role("region", name="Members")
+        expect(members).to_be_visible()
+        page.get_by_role("button", name="Sign in").click()
+        page.get_by_role("button", name="Continue without a token").click()
+        expect(members).to_be_visible()
+
+        page.get_by_role("button", name="Sign in").click()
+        page.get_by_label("Access token").fill(token)
+        page.keyboard.press("Enter")
+        expect(page.get_by_text("no access")).to_be_visible()
+        page.get_by_role("button", name="Sign out").click()
+        expect(members).to_be_visible()
+        page.close()

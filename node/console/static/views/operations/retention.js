@@ -1,0 +1,166 @@
+/** Retention policies. A change can be saved only after its dry run, and only if nobody else changed them. */
+
+import { request } from "../../lib/api.js";
+import { h, name } from "../../lib/dom.js";
+import { count, plural } from "../../lib/format.js";
+import { poll } from "../../lib/poll.js";
+import { href } from "../../lib/router.js";
+import { can, cluster } from "../../lib/session.js";
+import { button, card, dialog, empty, errorBox, field, loading, notice, table, toast, update } from "../../lib/ui.js";
+
+const POLL_MS = 5000;
+const LIMITS = [
+  { key: "max_age", label: "Maximum age", hint: "Such as 12h or 30d" },
+  { key: "max_count", label: "Events per stream", hint: "Keeps the newest" },
+  { key: "max_bytes", label: "Total size", hint: "Such as 10GiB" },
+];
+
+// A limit can exceed 2**53, and a PUT replaces every policy. The page therefore keeps these numbers as text.
+const decode = (text) => JSON.parse(text.replace(/("max_(?:count|bytes)": ?)(\d+)/g, '$1"$2"'));
+const encode = (policies) => JSON.stringify({ policies }).replace(/("max_(?:count|bytes)":)"([1-9]\d*|0)"/g, "$1$2");
+
+export function renderRetention(root, params, signal) {
+  /** The policies as last read, and their ETag. */
+  const stored = { policies: [], etag: null, reload };
+
+  async function reload() {
+    try {
+      const response = await request("GET", "/v1/retention", { signal });
+      const { policies } = decode(await response.text());
+      Object.assign(stored, { policies, etag: response.headers.get("etag") });
+      update(root, policyList(stored), holds());
+    } catch (error) {
+      if (!signal.aborted && !(stored.etag && error.code === "unreachable")) update(root, errorBox(error, reload));
+    }
+  }
+
+  root.append(loading());
+  poll(reload, POLL_MS, signal);
+}
+
+function prefixLabel(prefix) {
+  return prefix ? h("span", { class: "mono" }, name(prefix)) : h("em", null, "All streams");
+}
+
+function policyList(stored) {
+  const limit = (value) => (value == null ? h("span", { class: "muted" }, "–") : /^\d+$/.test(value) ? count(BigInt(value)) : value);
+  const row = (policy) => [
+    prefixLabel(policy.prefix),
+    ...LIMITS.map(({ key }) => limit(policy[key])),
+    policy.wait_for_groups === false ? "No" : "Yes",
+    can("delete", `${policy.prefix}*`) && h("div", { class: "actions end row-actions" },
+      button("Edit", () => edit(stored, policy)),
+      button("Remove", () => remove(stored, policy))),
+  ];
+  const columns = [
+    "Prefix",
+    ...LIMITS.map(({ label }) => ({ label, numeric: true })),
+    "Waits for groups",
+    h("span", { class: "visually-hidden" }, "Actions"),
+  ];
+  const header = {
+    title: "Retention policies",
+    hint: "A stream follows the policy with the longest matching prefix. Events beyond any of its limits are deleted.",
+    actions: can("delete") && button("Add policy", () => edit(stored), { kind: "primary" }),
+  };
+  return card(header,
+    stored.policies.length ? table(columns, stored.policies.map(row)) : empty("No policies", "Every event is kept until you delete it."));
+}
+
+function holds() {
+  return cluster().retention_holds.map(({ group, prefix, events }) =>
+    notice("warn",
+      "The consumer group ", h("a", { href: href("/group", { id: group }) }, name(group)),
+      ` holds back ${plural(events, "expired event")} under `, prefixLabel(prefix), "."));
+}
+
+function edit(stored, policy) {
+  const input = (value, attrs) => h("input", { value: value ?? "", autocomplete: "off", spellcheck: "false", ...attrs });
+  const prefix = input(policy?.prefix, { readonly: Boolean(policy) });
+  const limits = LIMITS.map(({ key }) => input(policy?.[key]));
+  const waits = h("input", { type: "checkbox", checked: policy?.wait_for_groups !== false });
+  const fields = [
+    field("Prefix", prefix, "Leave empty for all streams."),
+    h("div", { class: "policy-limits" }, LIMITS.map(({ label, hint }, index) => field(label, limits[index], hint))),
+    field("Keep events until the consumer groups have handled them", waits),
+  ];
+  changeDialog(stored, policy ? "Edit policy" : "Add policy", fields, (policies) => {
+    const given = LIMITS.map(({ key }, index) => [key, limits[index].value.trim()]).filter(([, value]) => value);
+    const changed = { prefix: policy?.prefix ?? prefix.value, ...Object.fromEntries(given), wait_for_groups: waits.checked };
+    return [...policies.filter((one) => one.prefix !== policy?.prefix), changed];
+  });
+}
+
+function remove(stored, policy) {
+  const text = h("p", null, "The streams under ", prefixLabel(policy.prefix), " will follow the next shorter prefix, if one has a policy.");
+  changeDialog(stored, "Remove policy", text, (policies) => policies.filter((one) => one.prefix !== policy.prefix)).requestSubmit();
+}
+
+/** Opens a form that previews `change(policies)`, and then saves exactly what it previewed. Returns the form. */
+function changeDialog(stored, title, content, change) {
+  let { policies, etag } = stored; // what the user saw when the dialog opened
+  let previewed = null;
+  const result = h("div", { "aria-live": "polite" });
+  const preview = button("Preview", null, { type: "submit" });
+  const save = button("Save", onSave, { kind: "primary", disabled: true });
+  const put = (body, query) => request("PUT", "/v1/retention", { query, body, headers: { "if-match": etag } });
+
+  function show(shown, body = null) {
+    previewed = body;
+    save.disabled = body === null;
+    update(result, shown);
+  }
+
+  async function onFailure(error) {
+    if (error.code !== "precondition_failed") return show(errorBox(error));
+    await stored.reload();
+    ({ policies, etag } = stored);
+    show(notice("warn", "Someone else has changed the policies, so nothing was saved. Preview your change again."));
+  }
+
+  async function onPreview(event) {
+    event.preventDefault();
+    const body = encode(change(policies));
+    preview.setAttribute("aria-busy", "true");
+    show(loading());
+    try {
+      const dryRun = await (await put(body, { dry_run: true })).json();
+      if (body === encode(change(policies))) show(effects(dryRun), body);
+    } catch (error) {
+      await onFailure(error);
+    } finally {
+      preview.removeAttribute("aria-busy");
+    }
+  }
+
+  async function onSave() {
+    try {
+      await put(previewed);
+    } catch (error) {
+      return onFailure(error);
+    }
+    element.close();
+    toast("Policies saved");
+    await stored.reload();
+  }
+
+  const form = h("form", { class: "stack", onsubmit: onPreview, oninput: () => show(null) },
+    content,
+    result,
+    h("div", { class: "actions end" }, button("Cancel", () => element.close(), { kind: "quiet" }), preview, save));
+  const element = dialog(title, form);
+  return form;
+}
+
+function effects(dryRun) {
+  const sum = (key) => dryRun.effects.reduce((total, effect) => total + effect[key], 0);
+  const [events, held, partitions] = [sum("events"), sum("held"), cluster().partitions.length];
+  const isPartial = dryRun.partitions_examined < partitions;
+  return notice(events || held || isPartial ? "warn" : "info",
+    h("strong", null, events
+      ? `Saving deletes ${plural(events, "event")} of ${plural(sum("streams"), "stream")} now.`
+      : "Saving deletes no events now."),
+    held > 0 && ` It deletes ${count(held)} more when the consumer groups have handled them.`,
+    isPartial && ` This counts only the ${dryRun.partitions_examined} of ${partitions} partitions on this node.`,
+    events > 0 && " This cannot be undone.");
+}

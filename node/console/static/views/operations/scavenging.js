@@ -1,0 +1,63 @@
+/** The state of scavenging on each node, and the button that starts it on all. */
+
+import { get, send } from "../../lib/api.js";
+import { h } from "../../lib/dom.js";
+import { ago, bytes, count } from "../../lib/format.js";
+import { poll } from "../../lib/poll.js";
+import { badge, button, card, loading, nodeLabel, notice, table, toast, update } from "../../lib/ui.js";
+import { askMembers, failureBadge } from "./members.js";
+
+const POLL_MS = 2000;
+const ACTIVITIES = { waiting: "Waiting", rewriting: "Rewriting", purging: "Purging" };
+
+export function renderScavenging(root, params, signal) {
+  const [skipped, reports, problems] = [h("div"), h("div", null, loading()), h("div", { class: "stack" })];
+
+  async function refresh() {
+    const answers = await askMembers((node) => get("/v1/scavenge", null, { node, signal }));
+    const numbers = ["Pending deletions", "Rewritten entries", "Removed", "Last complete purge"];
+    update(reports, table(["Node", "State", ...numbers.map((label) => ({ label, numeric: true }))], answers.map(row)));
+    update(problems, answers.map(warnings));
+  }
+
+  async function start() {
+    const answers = await askMembers((node) => send("POST", "/v1/scavenge", { node }));
+    const failed = answers.filter(({ value }) => !value);
+    const reason = ({ node, error }) => h("p", null, `${node.id}: ${error?.message ?? "the node is down"}`);
+    update(skipped, failed.length > 0 && notice("bad",
+      h("strong", null, "Scavenging did not start on every node, so deleted data may remain."), failed.map(reason)));
+    if (!failed.length) toast("Scavenging started on every node");
+    await refresh();
+  }
+
+  const header = {
+    title: "Scavenging",
+    hint: "Nodes remove deleted events from their files in the background. Start it now if you must know that the data is gone.",
+    actions: button("Scavenge now", start, { kind: "primary" }),
+  };
+  root.append(skipped, card(header, reports), problems);
+  poll(refresh, POLL_MS, signal);
+}
+
+function row(answer) {
+  const { node, value: report } = answer;
+  return [
+    nodeLabel(node.id),
+    report ? stateBadge(report) : failureBadge(answer),
+    count(report?.pending_deletions),
+    count(report?.rewritten_entries),
+    bytes(report?.removed_bytes),
+    report?.purged_at === 0 ? "Never" : ago(report && report.purged_at * 1000),
+  ];
+}
+
+function stateBadge({ state, requested, finished, problems, checkpoints }) {
+  if (state in ACTIVITIES || finished < requested) return badge("info", ACTIVITIES[state] ?? "Starting");
+  if (!requested) return badge("muted", "Idle");
+  return problems.length || checkpoints.length ? badge("warn", "Incomplete") : badge("ok", "Finished");
+}
+
+function warnings({ node, value: report }) {
+  const checkpoints = report?.checkpoints.map((one) => `the checkpoint ${one.name} may hold deleted data`);
+  return report && [...report.problems, ...checkpoints].map((text) => notice("warn", h("strong", null, `${node.id}: `), text));
+}
