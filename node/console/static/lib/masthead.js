@@ -14,7 +14,7 @@ const prefersDark = matchMedia("(prefers-color-scheme: dark)");
 const SECTIONS = [
   { label: "Overview", paths: ["/"] },
   { label: "Timeline", paths: ["/timeline"] },
-  { label: "Streams", paths: ["/streams", "/stream", "/tag", "/partition"], roles: ["read", "append", "delete", "ops"] },
+  { label: "Streams", paths: ["/streams", "/stream", "/tag", "/partition", "/live"], roles: ["read", "append", "delete", "ops"] },
   { label: "Groups", paths: ["/groups", "/group"], roles: ["consume", "ops"] },
   { label: "Operations", paths: ["/operations"], roles: ["ops", "admin", "delete"] },
 ];

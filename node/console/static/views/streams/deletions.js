@@ -1,0 +1,90 @@
+/** Deletes, truncates and erases, each after the user has typed the stream's name. */
+import { get, send } from "../../lib/api.js";
+import { h, name } from "../../lib/dom.js";
+import { count } from "../../lib/format.js";
+import { current, go } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
+import { confirmTyped, field, toast } from "../../lib/ui.js";
+
+const ERASURE = "The id, type, time and version stay. This cannot be undone.";
+
+/** Offers the three ways to delete a stream's events. */
+export async function deleteStream(stream) {
+  const version = await versionOf(stream);
+  const guard = versionGuard(version);
+  const before = h("input", { type: "number", min: 1, max: version && version + 1, required: true, disabled: true });
+  const beforeField = field("First version to keep", before);
+  beforeField.hidden = true;
+  let way = "delete";
+  const choice = (value, label, hint) => {
+    const onchange = () => {
+      way = value;
+      before.disabled = beforeField.hidden = way !== "truncate";
+      if (guard.element) guard.element.hidden = way === "truncate"; // newer events stay in any case
+    };
+    const element = field(label, h("input", { type: "radio", name: "way", checked: value === way, onchange }), hint);
+    element.classList.add("check");
+    return element;
+  };
+  const body = [
+    h("p", null, "Deleted events cannot be brought back."),
+    choice("truncate", "Older events only", "Truncates the stream below a version."),
+    beforeField,
+    choice("delete", "All events", "A later append reopens the stream."),
+    choice("forever", "All events, forever", "The name can never be used again."),
+    guard.element,
+  ];
+  if (!(await confirmTyped({ title: ["Delete from ", name(stream)], body, name: stream, action: "Delete" }))) return;
+  if (way === "truncate") {
+    await send("POST", "/v1/streams/-/truncate", { query: { id: stream }, body: { before: before.valueAsNumber } });
+    finish(`Deleted the events below version ${count(before.valueAsNumber)}`);
+  } else {
+    const query = { id: stream, forever: way === "forever", expected_version: guard.expected() };
+    await send("DELETE", "/v1/streams/-", { query });
+    finish("Deleted the stream");
+  }
+}
+
+/** Erases all events of a stream. */
+export async function eraseStream(stream) {
+  const guard = versionGuard(await versionOf(stream));
+  const body = [h("p", null, `Removes the data and metadata of every event in the stream. ${ERASURE}`), guard.element];
+  if (!(await confirmTyped({ title: ["Erase ", name(stream)], body, name: stream, action: "Erase" }))) return;
+  await send("POST", "/v1/streams/-/erase", { query: { id: stream }, body: { expected_version: guard.expected() } });
+  finish("Erased the stream's events");
+}
+
+/** Erases one event. */
+export async function eraseEvent({ stream, version }) {
+  const title = [`Erase version ${count(version)} of `, name(stream)];
+  const body = `Removes the data and metadata of this event. ${ERASURE}`;
+  if (!(await confirmTyped({ title, body, name: stream, action: "Erase" }))) return;
+  await send("POST", "/v1/streams/-/erase", { query: { id: stream }, body: { versions: [version] } });
+  finish(`Erased version ${count(version)}`);
+}
+
+/** The stream's version now; null if the user may not read it, or it has no events. */
+async function versionOf(stream) {
+  if (!can("read", stream)) return null;
+  try {
+    return (await get("/v1/streams/-", { id: stream })).current_version;
+  } catch (error) {
+    if (error.code === "not_found") return null;
+    throw error;
+  }
+}
+
+/** A checkbox that protects the events that are appended while the dialog is open. */
+function versionGuard(version) {
+  const box = h("input", { type: "checkbox", checked: true });
+  return {
+    element: version && field(`Only if the stream is still at version ${count(version)}`, box),
+    expected: () => (version && box.checked ? version : "any"),
+  };
+}
+
+function finish(message) {
+  toast(message);
+  const { path, params } = current();
+  go(path, params); // renders the view again
+}

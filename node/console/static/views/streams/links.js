@@ -1,0 +1,16 @@
+/** Links between the views of streams. */
+import { h, name } from "../../lib/dom.js";
+import { href } from "../../lib/router.js";
+import { canRead } from "./grants.js";
+
+/** The name of a stream, tag or partition, as a link if the user may read it. */
+export function sourceLink(kind, id, params) {
+  return canRead({ kind, id }) ? h("a", { href: href(`/${kind}`, { id, ...params }) }, name(id)) : name(id);
+}
+
+/** A row of links to other pages, from `{label: target}`. A link without a target is disabled. */
+export function pager(links, label = "Pages") {
+  return h("nav", { class: "pager", "aria-label": label },
+    Object.entries(links).map(([text, target]) =>
+      h("a", { class: "button", href: target || null, role: "link", "aria-disabled": target ? null : true }, text)));
+}

@@ -1,0 +1,91 @@
+/** The live list: new events at the top, a bounded number of rows, and a button that pauses. */
+import { h } from "../../lib/dom.js";
+import { count, plural } from "../../lib/format.js";
+import { current, go, href } from "../../lib/router.js";
+import { badge, button, card, copyButton, empty, errorBox, update } from "../../lib/ui.js";
+import { LIVE_ROWS, prefixFollower, sourceFollower } from "./follow.js";
+import { eventList, eventRow, noteRow, rangeText } from "./rows.js";
+import { curl, pythonSubscribe } from "./snippets.js";
+import { Source } from "./source.js";
+
+const STATES = {
+  connecting: ["muted", "Connecting"],
+  live: ["ok", "Live"],
+  reconnecting: ["warn", "Reconnecting"],
+  paused: ["info", "Paused"],
+  failed: ["bad", "Stopped"],
+};
+
+/**
+ * A card that follows a source, or without one, all streams with the prefix.
+ * @param {?Source} source
+ */
+export function liveCard(source, prefix, types, signal) {
+  const selection = { ...(source && { [source.kind]: source.id }), ...(prefix && { prefix }), type: types };
+  const { element, list } = eventList(source);
+  const status = h("span", { role: "status", "aria-label": "Live view" });
+  const failure = h("div");
+  const waiting = empty("Waiting for events", "New events appear here as they commit.");
+  const dropped = h("p", { class: "hint events-footer", hidden: true },
+    `Older rows were dropped: this view keeps the newest ${count(LIVE_ROWS)}.`);
+  let shownState;
+  let running = null;
+
+  const prepend = (rows) => {
+    list.prepend(...rows.reverse());
+    waiting.hidden ||= rows.length > 0;
+    while (list.children.length > LIVE_ROWS) {
+      list.lastChild.remove();
+      dropped.hidden = false;
+    }
+  };
+  // Opening a row pauses, so that the row stays in place while the user reads it.
+  const onToggle = (isOpen) => isOpen && running && toggle();
+  const sink = {
+    add: (events) => prepend(events.map((event) => eventRow(source, event, { load: loader(source, event, signal), onToggle }))),
+    deleted: (number) => prepend([noteRow(`${plural(number, "deleted event")} passed over.`)]),
+    skipped: (first, last) => prepend([skippedRow(source, types, first, last)]),
+    state(state, error) {
+      if (state === shownState) return;
+      shownState = state;
+      update(status, badge(...STATES[state]));
+      pause.hidden = state === "failed";
+      if (state === "failed") failure.append(errorBox(error, () => go(current().path, current().params)));
+    },
+  };
+  const follow = source ? sourceFollower(source, types, sink) : prefixFollower(selection, sink);
+
+  function toggle() {
+    running?.abort();
+    running = running ? null : new AbortController();
+    pause.textContent = running ? "Pause" : "Resume";
+    sink.state(running ? "connecting" : "paused");
+    if (running) follow(AbortSignal.any([signal, running.signal]));
+  }
+  const pause = button("Pause", toggle);
+  toggle();
+
+  const actions = [
+    status,
+    pause,
+    copyButton("Copy as curl", () => curl({ path: "/v1/subscribe", query: { ...selection, from: "end" } })),
+    copyButton("Copy as Python", () => pythonSubscribe(selection)),
+  ];
+  return card({ title: "Live events", actions }, failure, element, waiting, dropped);
+}
+
+/** Reads an event again when its row opens. Rows therefore hold no data, and show erasures that came later. */
+function loader(source, event, signal) {
+  const origin = source ?? new Source("stream", event.stream);
+  const number = origin.numberOf(event);
+  return () => origin.event(number, signal).catch((error) => {
+    if (error.status !== 404 && error.status !== 410) throw error;
+  });
+}
+
+function skippedRow(source, types, first, last) {
+  const reason = "Too many events arrived to show them all.";
+  if (!source) return noteRow(`${reason} Some were skipped here. A longer prefix or a type selects fewer.`);
+  const params = { id: source.id, prefix: source.prefix || null, type: types, from: last };
+  return noteRow(`${reason} Skipped: `, h("a", { href: href(`/${source.kind}`, params) }, rangeText(source, first, last)));
+}

@@ -1,0 +1,118 @@
+/** The list of events: one line for each, which opens to show the whole event. */
+import { h, name } from "../../lib/dom.js";
+import { count, time } from "../../lib/format.js";
+import { can } from "../../lib/session.js";
+import { badge, button, copyButton, errorBox, loading, notice } from "../../lib/ui.js";
+import { eraseEvent } from "./deletions.js";
+import { sourceLink } from "./links.js";
+import { payloadOf, payloadView, preview } from "./payload.js";
+import { curl, pythonRead } from "./snippets.js";
+import { Source } from "./source.js";
+
+/** What a partition shows in place of a system stream's name to a user who may not read it. */
+const HIDDEN_STREAM = "$hidden";
+
+/**
+ * The column headings and the `list` for rows.
+ * @param {?Source} source Null for the events of many partitions.
+ */
+export function eventList(source) {
+  const list = h("ol", { "aria-label": "Events" });
+  const hasStreams = source?.kind !== "stream";
+  const element = h("div", { class: ["events", hasStreams && "with-streams"] },
+    h("div", { class: "event-line event-headings", "aria-hidden": true },
+      h("span", { class: "event-number" }, source?.unit ?? "version"),
+      hasStreams && h("span", null, "stream"),
+      ["type", "data", "time"].map((label) => h("span", { class: `event-${label}` }, label))),
+    list);
+  return { element, list };
+}
+
+/**
+ * An event's row.
+ * @param {?Source} source
+ * @param {object} options `load()` resolves to the whole event when the row opens, or to undefined if it is
+ *   deleted. `isOpen` opens the row at once, and `onToggle(isOpen)` reports changes.
+ */
+export function eventRow(source, event, { load, isOpen = false, onToggle }) {
+  const details = h("details", { open: isOpen }, summary(source, event));
+  fillWhenOpened(details, source, load, onToggle);
+  return h("li", { class: "event" }, details);
+}
+
+/** A row that is not an event, such as one that stands for deleted events. */
+export function noteRow(...children) {
+  return h("li", { class: "event-note" }, children);
+}
+
+/** `Version 7`, or `Versions 1 to 7`. */
+export function rangeText({ unit }, first, last) {
+  const title = unit[0].toUpperCase() + unit.slice(1);
+  return first === last ? `${title} ${count(first)}` : `${title}s ${count(first)} to ${count(last)}`;
+}
+
+function summary(source, event) {
+  const data = event.stream === HIDDEN_STREAM ? badge("muted", "System event") : dataPreview(event);
+  return h("summary", { class: "event-line" },
+    h("span", { class: "event-number" }, count(source?.numberOf(event) ?? event.version)),
+    source?.kind !== "stream" && h("span", { class: "event-stream" }, name(event.stream)),
+    h("span", { class: "event-type" }, name(event.type)),
+    h("span", { class: "event-data" }, data),
+    h("time", { class: "event-time", datetime: event.timestamp }, time(event.timestamp, { ms: true })));
+}
+
+function dataPreview(event) {
+  return event.erased ? badge("muted", "Erased") : h("bdi", { class: "mono", dir: "ltr" }, preview(payloadOf(event, "data")));
+}
+
+/** Separate from `eventRow`, so that the listener does not keep the event in memory. */
+function fillWhenOpened(details, source, load, onToggle) {
+  const body = h("div", { class: "event-body" });
+  const fill = async () => {
+    body.replaceChildren(loading());
+    try {
+      const event = await load();
+      body.replaceChildren(...(event ? eventBody(source, event) : [notice("muted", "This event has been deleted.")]));
+    } catch (error) {
+      body.replaceChildren(errorBox(error, fill));
+    }
+  };
+  details.append(body);
+  details.addEventListener("toggle", () => {
+    onToggle?.(details.open);
+    if (details.open) fill();
+    else body.replaceChildren();
+  });
+}
+
+function eventBody(source, event) {
+  if (event.stream === HIDDEN_STREAM) return [notice("muted", "Events of system streams need the role ops.")];
+  const origin = source ?? new Source("stream", event.stream);
+  const read = { from: origin.numberOf(event), limit: 1 };
+  const [data, metadata] = [payloadOf(event, "data"), payloadOf(event, "metadata")];
+  const facts = [
+    ["Stream", place("stream", event.stream, "version", event.version)],
+    event.tag && ["Tag", place("tag", event.tag, "number", event.tag_number)],
+    ["Partition", place("partition", String(event.partition), "position", event.position)],
+    ["Type", name(event.type)],
+    ["Time", h("span", { class: "mono" }, event.timestamp)],
+    ["Id", h("span", { class: "mono" }, event.id)],
+  ];
+  return [
+    h("div", { class: "stack" },
+      data ? payloadView("Data", data) : notice("muted", "The data and metadata of this event are erased."),
+      metadata && payloadView("Metadata", metadata)),
+    h("div", { class: "stack" },
+      h("dl", { class: "event-facts" },
+        facts.filter(Boolean).map(([label, value]) => [h("dt", null, label), h("dd", null, value)])),
+      h("div", { class: "actions" },
+        copyButton("Copy as curl", () => curl(origin.locate(read))),
+        copyButton("Copy as Python", () => pythonRead(origin, read)),
+        data && can("delete", event.stream) && button("Erase this event…", () => eraseEvent(event), { class: "destructive" }))),
+  ];
+}
+
+/** Where an event is in a stream, tag or partition, as a link if the user may read there. */
+function place(kind, id, unit, number) {
+  return [sourceLink(kind, id, { from: number, open: number }), h("span", { class: "muted" }, `, ${unit} ${count(number)}`)];
+}
