@@ -346,6 +346,13 @@ def test_plain_lines_name_the_node_and_what_to_try(capsys: pytest.CaptureFixture
     ]
 
 
+def test_a_launch_names_the_console_unless_it_is_off() -> None:
+    settings = load_settings(CONFIG)
+    off = replace(settings, http=replace(settings.http, console=False))
+    assert any(line.endswith(" http://127.0.0.1:8101/ui/") for line in welcome(settings, CONFIG, 1.0, IDS))
+    assert not any("/ui/" in line for line in welcome(off, CONFIG, 1.0, IDS))
+
+
 def test_a_launch_explains_in_memory_storage() -> None:
     settings = load_settings(CONFIG)
     in_memory = replace(settings, storage=StorageSettings(backend="memory"))

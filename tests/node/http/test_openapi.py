@@ -103,6 +103,14 @@ async def test_every_query_parameter_of_a_route_is_described(route: str) -> None
     assert {one.name for one in operation.parameters if one.place == "query"} == set(known)
 
 
+@pytest.mark.parametrize("route", [route for route, one in OPERATIONS.items() if one.body is not None])
+async def test_a_body_is_required_exactly_where_the_document_says_so(route: str) -> None:
+    method, _, path = route.partition(" ")
+    async with TestClient(TestServer(http_app())) as http:
+        answer = await http.request(method, url_of(route, OPERATIONS[route]))
+    assert described()["paths"][path][method.lower()]["requestBody"]["required"] == (not answer.ok)
+
+
 def test_the_timeout_schema_matches_the_enforced_rule() -> None:
     numbers = [*range(1100), 9_999, 10_000, 59_999, 60_000, 60_001, 99_999, 100_000]
     texts = [
