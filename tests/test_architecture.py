@@ -338,6 +338,9 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
         for module in modules()
     }
     assert "allsource/config/three-nodes.yaml" in inside
+    console = [path.relative_to(ROOT) for path in (ROOT / "node/console/static").rglob("[!.]*.*")]
+    assert "allsource/node/console/static/index.html" in inside
+    assert {f"allsource/{path.as_posix()}" for path in console} <= set(inside)
     assert "allsource/storage/postgres/migrations/0001_events.sql" in inside
     assert "allsource/storage/rocksdb/OPTIONS-000001" in inside
     assert {imported_as(package).replace(".", "/") + "/py.typed" for package in TOP_FOLDERS} <= set(inside)
