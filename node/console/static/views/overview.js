@@ -1,3 +1,242 @@
-import { page } from "../lib/ui.js";
+/** The overview: health, warnings, charts, nodes and partitions. `overview-health.js` decides what it says. */
 
-export const routes = { "/": (root) => root.append(page("Overview")) };
+import { followHistory, rangeOf, rangePicker } from "../lib/activity.js";
+import { lineChart } from "../lib/chart.js";
+import { connection, onConnection } from "../lib/connection.js";
+import { h, visible } from "../lib/dom.js";
+import { bytes, count, duration, plural, time } from "../lib/format.js";
+import { lastSeconds } from "../lib/history.js";
+import { closeUp, incidentsOf } from "../lib/incidents.js";
+import { href } from "../lib/router.js";
+import { can, cluster, nodeColor, onCluster } from "../lib/session.js";
+import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
+import { listed } from "../lib/words.js";
+import { healthOf, LAG_MAX, lagOf, partitionsOf, warningsOf } from "./overview-health.js";
+import { highest, latest, ofNode, total } from "./overview-traffic.js";
+
+export const routes = { "/": render };
+
+const POLL_MS = 2000;
+const RANGE_S = 300;
+/** Under load, a replica that keeps up still lacks a few entries. */
+const IN_SYNC_LAG = 20;
+const STATE_KINDS = { up: "ok", suspect: "warn", down: "bad" };
+const UNKNOWN_HEALTH = { level: "muted", sentence: "The cluster's health is unknown.", margin: "No node responds." };
+
+const line = (name, color, points) => ({ name, color: `var(--${color})`, points });
+
+const CHARTS = [
+  {
+    title: "Appends",
+    hint: "Per second, all nodes together",
+    format: count,
+    series: (history) => [
+      line("appends", "accent", total(history, "appends_per_s")),
+      line("events", "muted", total(history, "events_per_s")),
+    ],
+  },
+  {
+    title: "Reads",
+    hint: "Per second, all nodes together",
+    format: count,
+    series: (history) => [line("reads", "accent", total(history, "reads_per_s"))],
+  },
+  {
+    title: "Latency",
+    hint: "Each percentile of the slowest node",
+    format: duration,
+    series: (history) => [
+      line("append p99", "accent", highest(history, "append_p99_ms")),
+      line("p50", "muted", highest(history, "append_p50_ms")),
+      line("read p99", "text", highest(history, "read_p99_ms")),
+    ],
+  },
+  {
+    title: "Disk",
+    hint: "Stored by each node",
+    format: bytes,
+    base: 1024,
+    minStep: 1,
+    series: (history) =>
+      cluster().nodes.map(({ id }) => ({ name: id, color: nodeColor(id), points: ofNode(history, id, "stored_bytes") })),
+  },
+];
+
+function render(root, params, signal) {
+  const seconds = rangeOf(params, RANGE_S);
+  const health = h("div", { role: "status", "aria-label": "Health" });
+  const lastIncident = h("div", { class: "health-incident" });
+  const warnings = h("section", { class: "warnings", "aria-label": "Warnings" });
+  const [nodes, owners] = [h("div"), h("div", { class: "owners" })];
+  const detail = h("p", { class: "hint partition-detail", "aria-hidden": true });
+  const traffic = trafficCharts(seconds);
+  const picker = rangePicker("/", seconds);
+  const { cluster: name, replication_factor: factor, partitions: { length }, storage, durability } = cluster();
+  const subtitle = `${name} · ${plural(length, "partition")} · ${plural(factor, "replica")} each · ${storage} · ${durability}`;
+  root.append(page("Overview", { subtitle, actions: picker },
+    h("div", { class: "card health" }, health, lastIncident),
+    warnings,
+    traffic.element,
+    card("Nodes", nodes),
+    card({ title: "Partitions", hint: "By leader. A mark stands for each replica." }, owners, detail)));
+
+  let history = null;
+  const draw = () => {
+    const status = cluster();
+    const partitions = partitionsOf(status, history?.lag);
+    const found = warningsOf(status, partitions);
+    update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, partitions, found)));
+    update(warnings, found.map(warningBox));
+    update(nodes, nodeTable(status, partitions, history));
+    drawOwners(owners, status, partitions);
+  };
+  onCluster(draw, signal);
+  onConnection(draw, signal);
+  followHistory((newest, error) => {
+    history = newest;
+    const incidents = history ? incidentsOf(history) : [];
+    picker.hidden = Boolean(history?.redacted);
+    update(lastIncident, incidentLink(incidents.find((one) => one.kind === "loss")));
+    traffic.update(history, incidents, error);
+    draw();
+  }, POLL_MS, signal);
+
+  // The tooltip of a partition is out of reach for the keyboard.
+  const describe = (event) => update(detail, event.target.closest(".partition")?.title);
+  owners.addEventListener("pointerover", describe);
+  owners.addEventListener("focusin", describe);
+}
+
+function healthSummary({ level, sentence, margin }) {
+  return h("div", { class: ["health-summary", level] },
+    icon(level), h("div", null, h("p", { class: "health-sentence" }, sentence), h("p", { class: "muted" }, margin)));
+}
+
+function incidentLink(incident) {
+  return incident && [
+    h("p", { class: "hint" }, `Last failover, at ${time(incident.time)}`),
+    h("a", { href: href("/timeline", closeUp(incident)) }, `${incident.cause} ${incident.effect}`),
+  ];
+}
+
+function warningBox({ level, title, steps }) {
+  const step = ({ text, command }) =>
+    h("li", null, h("span", null, visible(text)), command && commandLine(command));
+  return notice(level, h("h2", null, visible(title)), h("ul", null, steps.map(step)));
+}
+
+function commandLine(command) {
+  return h("span", { class: "command" }, h("code", null, visible(command)), copyButton("Copy", () => command));
+}
+
+/** The charts keep their elements, because a user may be reading one with the pointer or the keyboard. */
+function trafficCharts(seconds) {
+  const charts = CHARTS.map((spec) => ({ ...spec, chart: lineChart({ ...spec, label: spec.title }) }));
+  const grid = h("div", { class: "traffic" }, charts.map(({ title, hint, chart }) => card({ title, hint }, chart.element)));
+  const remark = h("div");
+  return {
+    element: h("div", { class: "stack" }, remark, grid),
+    update(history, incidents, error) {
+      grid.hidden = !history || history.redacted;
+      update(remark, trafficRemark(history, error));
+      if (grid.hidden) return;
+      const marks = incidents.filter((one) => one.kind === "loss").map((one) => one.time);
+      for (const { chart, series } of charts) chart.update(series(history), { ...lastSeconds(history, seconds), marks });
+    },
+  };
+}
+
+function trafficRemark(history, error) {
+  if (error && !(history && error.code === "unreachable")) return errorBox(error);
+  if (!history) return card(null, loading());
+  if (history.redacted) return notice("muted", "Traffic, disk use and replica lag are hidden. They need the role ops or admin.");
+  // A node that has just started has not reported yet, so only a longer silence is worth a remark.
+  const recent = history.samples.slice(-5);
+  const isSilent = (id) => recent.length === 5 && recent.every((sample) => !Object.hasOwn(sample.nodes, id));
+  const upFor = (id) => history.now - (history.nodes.get(id)?.at(-1).time ?? history.now);
+  const silent = cluster().nodes.filter(({ id, state }) => state === "up" && isSilent(id) && upFor(id) > 5 * history.interval);
+  return silent.length > 0 &&
+    notice("info", `The charts leave out ${listed(silent.map((node) => node.id))}. Nodes of an older release do not report their traffic.`);
+}
+
+function nodeTable(status, partitions, history) {
+  const numeric = (label) => ({ label, numeric: true });
+  const hasZones = status.nodes.some((node) => node.zone);
+  const hasFigures = history && !history.redacted;
+  const columns = [
+    "Node", "State", numeric("Leads"), numeric("Replicas"),
+    ...(hasFigures ? ["Appends/s", "Reads/s", "Append p99", "Lag", "Stored", "Disk free"].map(numeric) : []),
+    ...(hasZones ? ["Zone"] : []),
+    "Address",
+  ];
+  const row = (node) => {
+    const figures = (node.state !== "down" && latest(history, node.id)) || {};
+    return [
+      nodeLabel(node.id),
+      h("span", { class: "node-states" }, nodeBadges(node)),
+      count(partitions.filter((one) => one.leader === node.id).length),
+      count(partitions.filter((one) => one.replicas.some((replica) => replica.node === node.id)).length),
+      ...(hasFigures
+        ? [
+            count(figures.appends_per_s),
+            count(figures.reads_per_s),
+            duration(figures.append_p99_ms),
+            count(node.state === "down" ? null : lagOf(node.id, partitions)),
+            bytes(figures.stored_bytes),
+            bytes(figures.disk_free_bytes),
+          ]
+        : []),
+      ...(hasZones ? [node.zone || "–"] : []),
+      h("span", { class: "mono muted nowrap" }, node.http_address),
+    ];
+  };
+  return table(columns, status.nodes.map(row));
+}
+
+function nodeBadges({ state, membership, yields, damaged }) {
+  return [
+    badge(STATE_KINDS[state] ?? "muted", state),
+    membership !== "member" && badge("info", membership),
+    yields && state !== "down" && badge("warn", "disk nearly full"),
+    damaged.length > 0 && badge("warn", "damaged"),
+  ];
+}
+
+/** One group of partitions for each leader. A change replaces only the partitions that it affects. */
+function drawOwners(element, status, partitions) {
+  const leaders = [...(partitions.some((one) => one.leader === null) ? [null] : []), ...status.nodes.map((node) => node.id)];
+  const groups = leaders.map((leader) => {
+    const label = leader === null ? "No leader" : `Led by ${leader}`;
+    const group = [...element.children].find((one) => one.ariaLabel === label) ??
+      h("div", { role: "group", "aria-label": label, style: { "--color": leader === null ? "var(--bad)" : nodeColor(leader) } },
+        h("h3"), h("div", { class: "partitions" }));
+    const led = partitions.filter((one) => one.leader === leader);
+    const isDown = status.nodes.some((node) => node.id === leader && node.state === "down");
+    update(group.firstChild,
+      leader === null ? badge("bad", label) : nodeLabel(leader), h("span", { class: "hint" }, plural(led.length, "partition")));
+    update(group.lastChild, led.length ? led.map(partitionTile) : h("p", { class: "hint" }, isDown ? "Down" : "Leads nothing"));
+    return group;
+  });
+  update(element, groups);
+}
+
+function partitionTile(one) {
+  const working = one.replicas.filter((replica) => replica.state === "up");
+  const lag = Math.max(0, ...working.map((replica) => replica.lag ?? 0));
+  const isKnown = working.every((replica) => replica.lag !== null);
+  const [note, kind] =
+    !one.hasQuorum ? ["no quorum", "bad"]
+    : working.length < one.replicas.length ? [`${working.length} of ${one.replicas.length}`, "warn"]
+    : one.isMoving ? ["moving"]
+    : lag > IN_SYNC_LAG ? [`lag ${count(lag)}`, lag > LAG_MAX && "warn"]
+    : [isKnown ? "in sync" : `${working.length} of ${working.length}`];
+  const replicas = one.replicas.map(({ node, state, lag: behind }) =>
+    `${node} ${node === one.leader ? "leads" : state !== "up" ? `is ${state}` : behind ? `lags by ${count(behind)}` : "follows"}`);
+  const title = `Partition ${one.partition}, term ${one.term}: ${replicas.join(", ")}.`;
+  const link = can("read") ? { href: href("/partition", { id: one.partition }) } : { role: "img", tabindex: 0 };
+  return h("a", { ...link, class: "partition", title, "aria-label": title },
+    h("b", null, one.partition),
+    h("span", { class: "replicas" },
+      one.replicas.map(({ node, state }) => h("i", { class: state, style: { "--color": nodeColor(node) } }))),
+    h("small", { class: kind }, note));
+}

@@ -1,0 +1,213 @@
+"""The overview: on real clusters, and on made-up states that would take long to bring about."""
+
+import re
+import shlex
+import time
+
+from click.testing import CliRunner
+from playwright.sync_api import expect
+
+from allsource.cli.app import cli
+from integration.harness import PATIENCE_S
+
+MARKUP = "<img src=x onerror=alert(1)>'\u202e"
+
+
+def health(page):
+    return page.get_by_role("status", name="Health")
+
+
+def partitions(page, group):
+    return page.get_by_role("group", name=group).get_by_role("link")
+
+
+def leaders(cluster, node="n1"):
+    return [one["owner"] for one in cluster.call("GET", "/v1/cluster", node=node)[1]["partitions"]]
+
+
+def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, cluster):
+    page.goto(cluster.url("/"))
+    expect(health(page)).to_contain_text("Healthy: 3 nodes are up")
+    owners = leaders(cluster)
+    for node in cluster.process.ids:
+        expect(partitions(page, f"Led by {node}")).to_have_count(owners.count(node))
+        expect(page.get_by_role("row").filter(has_text=node)).to_contain_text(re.compile(r"up.*iB"))
+
+    chart = page.get_by_role("slider", name="Appends")
+    written = cluster.append("overview-traffic", {"type": "Counted", "data": {}})
+    deadline = time.monotonic() + PATIENCE_S
+    while not re.search(r"appends (?!0,|no data)", chart.get_attribute("aria-valuetext")):
+        assert time.monotonic() < deadline, "the chart shows no appends"
+        cluster.append("overview-traffic", {"type": "Counted", "data": {}})
+        page.wait_for_timeout(200)
+    chart.focus()
+    newest = chart.get_attribute("aria-valuenow")
+    page.wait_for_function(
+        "(chart) => +chart.ariaValueMax > +chart.ariaValueNow + 3500", arg=chart.element_handle()
+    )
+    expect(chart).to_be_focused()
+    assert chart.get_attribute("aria-valuenow") == newest
+    page.keyboard.press("End")
+    assert int(chart.get_attribute("aria-valuenow")) > int(newest)
+
+    page.get_by_role("link", name=f"Partition {written['partition']},").click()
+    expect(page).to_have_url(re.compile(rf"#/partition\?id={written['partition']}$"))
+
+
+def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, allowed_errors):
+    allowed_errors += ["net::ERR_", "status of 503 .*health/ready"]
+    page.goto(cluster.url("/"))
+    expect(health(page)).to_contain_text("Healthy")
+    total = len(leaders(cluster))
+
+    cluster.kill("n1")
+    expect(health(page)).to_contain_text(f"n1 is down, and all {total} partitions accept writes")
+    expect(page.get_by_role("status", name="Connection")).to_contain_text("n1")
+    expect(partitions(page, "Led by n1")).to_have_count(0)
+    expect(partitions(page, re.compile("Led by n[23]")).filter(has_text="2 of 3")).to_have_count(total)
+    expect(page.get_by_role("link", name="n1 was lost")).to_be_visible()
+    page.get_by_role("region", name="Warnings").get_by_role("button", name="Copy").first.click()
+    assert page.evaluate("navigator.clipboard.readText()") == "allsource node FILE --id n1"
+
+    cluster.kill("n2")
+    expect(health(page)).to_contain_text("No partition accepts writes")
+    expect(partitions(page, "No leader").filter(has_text="no quorum")).to_have_count(total)
+
+    cluster.kill("n3")
+    expect(health(page)).to_contain_text("unknown")
+
+
+def test_a_user_with_narrow_grants_sees_one_nodes_health_without_its_traffic(page, secured, sign_in):
+    sign_in(secured.add_user("overview-writer", {"roles": ["append"], "streams": ["overview-*"]}))
+    expect(health(page)).to_contain_text("Healthy: 1 node is up")
+    expect(page.get_by_text("need the role ops")).to_be_visible()
+    expect(page.get_by_role("slider")).to_have_count(0)
+    expect(page.get_by_role("columnheader", name="Stored")).to_have_count(0)
+    expect(page.get_by_role("img", name="Partition 0,")).to_be_visible()
+    expect(partitions(page, "Led by n1")).to_have_count(0)
+
+
+def test_markup_in_a_warning_stays_text_and_its_command_is_quoted(page, cluster):
+    status = cluster.call("GET", "/v1/cluster")[1]
+    status["retention_holds"] = [{"group": MARKUP, "prefix": "<b>", "events": 52_000}]
+    page.route("**/v1/cluster", lambda route: route.fulfill(json=status))
+    page.goto(cluster.url("/"))
+    warnings = page.get_by_role("region", name="Warnings")
+    expect(warnings).to_contain_text("<img src=x onerror=alert(1)>'\\u202e")
+    expect(warnings.locator("img, b")).to_have_count(0)
+    warnings.get_by_role("button", name="Copy").first.click()
+    assert shlex.split(page.evaluate("navigator.clipboard.readText()")) == [
+        "allsource",
+        "groups",
+        "show",
+        MARKUP,
+    ]
+
+
+def made_up(count, changes=(), **fields):
+    """The status of `count` nodes with as many partitions. `changes` has fields by node or partition."""
+    ids, changes = [f"n{number + 1}" for number in range(count)], dict(changes)
+    node = {"state": "up", "membership": "member", "yields": False, "damaged": [], "incarnation": 1}
+    rows = [(ids + ids)[first : first + min(3, count)] for first in range(count)]
+    return {
+        "node": "n1",
+        "replication_factor": min(3, count),
+        "nodes": [{"id": one, **node, **changes.get(one, {})} for one in ids],
+        "partitions": [
+            {
+                "partition": number,
+                "owner": row[0],
+                "term": 1,
+                "replicas": row,
+                "wanted": row,
+                "damaged": None,
+            }
+            | changes.get(number, {})
+            for number, row in enumerate(rows)
+        ],
+        "clock_warnings": [],
+        "retention_holds": [],
+        "transition": "",
+        "open_to_others": "",
+        **fields,
+    }
+
+
+DOWN, FULL = {"state": "down"}, {"yields": True}
+EXPECTED = {**DOWN, "membership": "joining", "incarnation": 0}
+STATES = [
+    # the status, the lag, the level of health, and the level and a part of the title of each warning
+    (made_up(1), [], "ok", []),
+    (made_up(9), [{"n2": 1000}], "ok", []),
+    (made_up(9, {"n9": DOWN, 8: {"owner": "n1"}}), [{"n9": 5000}], "warn", [("warn", "n9 is down")]),
+    (made_up(3, {"n3": DOWN}), [], "bad", [("bad", "No leader for partition 2"), ("warn", "n3")]),
+    (
+        made_up(9, {"n5": DOWN, "n6": DOWN, 3: {"owner": None}, 5: {"owner": "n7"}}),
+        [],
+        "bad",
+        [("bad", "No quorum for 2 partitions (3\u20134)"), ("warn", "n5"), ("warn", "n6")],
+    ),
+    (
+        made_up(3, {"n2": {"damaged": [0]}}),
+        [],
+        "warn",
+        [("warn", "n2 has a damaged replica of partition 0")],
+    ),
+    (
+        made_up(3, {1: {"damaged": "checksum"}}),
+        [],
+        "warn",
+        [("warn", "n1 has a damaged replica of partition 1")],
+    ),
+    (made_up(3, {"n2": FULL}), [], "warn", [("warn", "full on n2")]),
+    (made_up(1, {"n1": FULL}), [], "bad", [("bad", "full on n1")]),
+    (made_up(3), [{"n2": 600}, {"n2": 0}, {"n2": 600}], "warn", [("warn", "n2 lags by 1,200")]),
+    (made_up(3, clock_warnings=["the clock of n2 is ahead"]), [], "warn", [("warn", "clock")]),
+    (made_up(3, transition="anything is accepted"), [], "warn", [("warn", "transitional")]),
+    (made_up(4, {0: {"wanted": ["n1", "n2", "n4"]}}), [], "ok", [("info", "moving for partition 0")]),
+    (made_up(3, {0: {"wanted": ["n2", "n3", "n1"]}}), [], "ok", []),
+    (made_up(4, {"n4": EXPECTED, 3: {"owner": "n1"}}), [], "ok", [("info", "n4 has not joined")]),
+]
+JUDGE = """async ([status, lag]) => {
+  const { healthOf, partitionsOf, warningsOf } = await import("./views/overview-health.js");
+  const partitions = partitionsOf(status, lag);
+  const warnings = warningsOf(status, partitions);
+  return [healthOf(status, partitions, warnings).level, warnings];
+}"""
+
+
+def test_each_problem_has_its_warning_and_commands_that_exist(page, cluster):
+    page.goto(cluster.url("/"))
+    for status, lag, level, expected in STATES:
+        found_level, warnings = page.evaluate(JUDGE, [status, lag])
+        assert (found_level, [one["level"] for one in warnings]) == (level, [one[0] for one in expected]), (
+            warnings
+        )
+        for warning, (_, title) in zip(warnings, expected, strict=True):
+            assert title in warning["title"]
+            for command in filter(None, (step.get("command") for step in warning["steps"])):
+                result = CliRunner().invoke(cli, [*shlex.split(command)[1:], "--help"])
+                assert result.exit_code == 0, result.output
+
+
+def test_charts_add_rates_take_the_highest_percentile_and_have_round_ticks(page, cluster):
+    page.goto(cluster.url("/"))
+    rows = {2000: {"n1": 1, "n2": 5}, 4000: {"n1": 2, "n2": None}, 10_000: {}}
+    samples = [{"time_ms": at, "nodes": {n: {"x": x} for n, x in row.items()}} for at, row in rows.items()]
+    found = page.evaluate(
+        """async (history) => {
+          const { highest, ofNode, total } = await import("./views/overview-traffic.js");
+          return [total(history, "x"), highest(history, "x"), ofNode(history, "n2", "x")];
+        }""",
+        {"samples": samples, "interval": 2000},
+    )
+    assert [[value for _, value in points] for points in found] == [
+        [6, 2, None, None],
+        [5, 2, None, None],
+        [5, None, None, None],
+    ]
+    ticks = "async ([max, options]) => (await import('./lib/axes.js')).valueTicks(max, options)"
+    assert page.evaluate(ticks, [1234, {}]) == [0, 500, 1000, 1500]
+    assert page.evaluate(ticks, [0.27, {}]) == [0, 0.1, 0.2, 0.3]
+    assert page.evaluate(ticks, [0, {"minStep": 1}]) == [0, 1]
+    assert page.evaluate(ticks, [5.5 * 2**20, {"base": 1024}]) == [0, 2 << 20, 4 << 20, 6 << 20]

@@ -1,0 +1,168 @@
+"""The failover timeline: real kills while the page is open, and the rules for histories and incidents."""
+
+import re
+
+from playwright.sync_api import expect
+
+
+def incidents(page, text):
+    return page.get_by_role("region", name="Incidents").get_by_role("link", name=re.compile(text))
+
+
+def leaders(cluster, node):
+    return [one["owner"] for one in cluster.call("GET", "/v1/cluster", node=node)[1]["partitions"]]
+
+
+def kill_and_see(page, cluster, node):
+    """Kill a node, and return the link of its incident and the partitions that it led."""
+    led = [partition for partition, leader in enumerate(leaders(cluster, node)) if leader == node]
+    state = page.locator(f"[data-node={node}] .bar").last
+    expect(state).to_have_class(re.compile(r"\bup\b"))
+    cluster.kill(node)
+    expect(state).to_have_class(re.compile(r"\bdown\b"))
+    lost = incidents(page, f"{node} was lost").first
+    expect(lost).to_have_text(re.compile(rf"{len(led)} partitions had new leaders after [\d.]+ m?s\.$"))
+    return lost, led
+
+
+def test_a_kill_appears_live_and_its_incident_zooms_the_chart(page, cluster):
+    page.goto(cluster.url("/timeline?range=60"))
+    lost, led = kill_and_see(page, cluster, "n3")
+    pause = re.search(r"after (.*)\.$", lost.text_content())[1]
+    expect(page.get_by_role("img", name="leader of each partition")).to_contain_text(pause)
+    assert page.locator(f"[data-partition='{led[0]}'] .outage rect").last.bounding_box()["width"] >= 2
+
+    lost.focus()
+    page.keyboard.press("Enter")
+    expect(page).to_have_url(re.compile(r"#/timeline\?from=\d+&to=\d+$"))
+    page.reload()
+    rows = page.get_by_role("region", name="Leader changes").get_by_role("row").filter(has_text="n3")
+    expect(rows).to_have_count(len(led))
+    shown = {int(cells[0]): cells[2:4] for cells in (text.split("\t") for text in rows.all_inner_texts())}
+    now = leaders(cluster, "n1")
+    assert shown == {partition: ["n3", now[partition]] for partition in led}
+
+    def length():
+        start, end = map(int, re.search(r"from=(\d+)&to=(\d+)", page.url).groups())
+        return end - start
+
+    before, box = length(), page.get_by_role("img", name="leader of each partition").bounding_box()
+    page.mouse.move(box["x"] + 0.4 * box["width"], box["y"] + 200)
+    page.mouse.down()
+    page.mouse.move(box["x"] + 0.7 * box["width"], box["y"] + 200)
+    page.mouse.up()
+    assert length() < before / 2
+    page.get_by_role("link", name="Back to live").click()
+    expect(page.get_by_role("link", name="15 min")).to_have_attribute("aria-current", "true")
+
+
+def test_the_loss_of_the_pages_own_node_is_shown_and_outlives_its_restart(page, cluster, allowed_errors):
+    allowed_errors += ["net::ERR_", "status of 503"]
+    page.goto(cluster.url("/timeline?range=60"))
+    lost, led = kill_and_see(page, cluster, "n1")
+    connection = page.get_by_role("status", name="Connection")
+    expect(connection).to_contain_text(re.compile("n1 .* n[23]"))
+    for partition in led:
+        expect(page.locator(f"[data-partition='{partition}'] .led text").last).to_have_text(
+            re.compile("n[23]")
+        )
+    sentence = lost.text_content()
+
+    cluster.restore()
+    expect(connection).to_be_empty()
+    expect(page.get_by_text("as n1 reports")).to_be_visible()
+    expect(lost).to_have_text(sentence)
+    expect(incidents(page, "n1 was back").first).to_be_visible()
+
+    page.reload()  # n1 itself knows nothing of its loss
+    expect(incidents(page, f"n1 was lost. {len(led)} partitions").first).to_be_visible()
+
+
+def test_a_user_with_narrow_grants_sees_how_to_try_a_failover(page, secured, sign_in):
+    token = secured.add_user("timeline-reader", {"roles": ["read"], "streams": ["timeline-*"]})
+    sign_in(token, "/timeline?from=<img src=x>&to=9&range=<b>")
+    expect(page.get_by_role("region", name="Incidents")).to_contain_text("allsource launch --demo")
+    expect(page.locator("[data-partition='0'] .led")).not_to_have_count(0)
+    page.goto(secured.url("/timeline?from=1000&to=2000"))
+    expect(page.get_by_text("outside the history")).to_be_visible()
+
+
+def report(*changes, node="n3", since=0, now=100_000, leaders=("n1", "n1", "n2", "n3"), complete=True):
+    """A response of the activity route. A change is (time, node, state) or (time, partition, leader)."""
+    return {
+        "node": node,
+        "since_ms": since,
+        "now_ms": now,
+        "interval_ms": 2000,
+        "complete": complete,
+        "samples": [],
+        "initial": {"leaders": list(leaders), "nodes": dict.fromkeys(["n1", "n2", "n3"], "up")},
+        "changes": [
+            {"time_ms": time, "kind": "node", "node": subject, "state": value}
+            if isinstance(subject, str)
+            else {"time_ms": time, "kind": "leader", "partition": subject, "leader": value, "term": 2}
+            for time, subject, value in changes
+        ],
+    }
+
+
+KILL = [(1000, "n1", "down"), (1000, 0, None), (1000, 1, None), (1030, 0, "n2"), (1043, 1, "n3")]
+RETURN = [(9000, "n1", "up"), (9500, 0, None), (9504, 0, "n1")]
+LOSS, BACK = ["loss", "n1", [0, 1], 43, False], ["return", "n1", [0], 4, False]
+PAUSED = [(1000, "n1", "down"), *((1000, p, None) for p in range(4)), (9000, "n1", "up")]
+HISTORIES = {
+    # the responses, and the incidents from old to new: kind, node, partitions, longest pause, whether open
+    "a kill and a return": ([report(*KILL, *RETURN)], [LOSS, BACK]),
+    "in two responses": ([report(*KILL[:3], now=1010), report(*KILL[3:], complete=False)], [LOSS]),
+    "a harmless suspicion": ([report((1000, "n1", "suspect"), (1100, "n1", "up"))], []),
+    "a graceful stop": (
+        [report((1000, 2, None), (1005, 2, "n3"), (1200, "n2", "down"))],
+        [["stop", "n2", [2], 5, False]],
+    ),
+    "a lost quorum": (
+        [
+            report(
+                *KILL,
+                (5000, "n2", "down"),
+                (5000, 0, None),
+                (5000, 2, None),
+                (5400, 1, None),
+                (5400, 3, None),
+            )
+        ],
+        [LOSS, ["loss", "n2", [0, 2, 1, 3], 95_000, True]],
+    ),
+    "an election without a loss": (
+        [report((1000, 2, None), (1020, 2, "n2"))],
+        [["election", None, [2], 20, False]],
+    ),
+    "a removal": ([report((1000, "n2", "removed"))], [["removal", "n2", [], 0, False]]),
+    "two nodes report the same kill": ([report(*KILL, now=5000), report(*KILL, node="n2")], [LOSS]),
+    "a restarted node knows less": (
+        [
+            report(*KILL, *RETURN, now=10_000),
+            report(*RETURN[1:], node="n1", since=9100, leaders=["n2", "n3", "n2", "n3"]),
+        ],
+        [LOSS, BACK],
+    ),
+    "a paused node saw no leaders": (
+        [
+            report(*KILL, *RETURN, now=10_000),
+            report(*PAUSED, *((9010, p, n) for p, n in enumerate(["n1", "n3", "n2", "n3"])), node="n1"),
+        ],
+        [LOSS, BACK],
+    ),
+    "nobody watched in between": ([report(now=5000), report(since=50_000, leaders=["n2"] * 4)], []),
+}
+INCIDENTS = """async (responses) => {
+  const { merged } = await import("./lib/history.js");
+  const { incidentsOf } = await import("./lib/incidents.js");
+  return incidentsOf(responses.reduce((history, one) => merged(history, one), null)).reverse().map((one) =>
+    [one.kind, one.node, one.outages.map((outage) => outage.partition), one.pause, one.isOpen]);
+}"""
+
+
+def test_responses_of_any_nodes_become_one_list_of_incidents(page, cluster):
+    page.goto(cluster.url("/timeline"))
+    found = {name: page.evaluate(INCIDENTS, responses) for name, (responses, _) in HISTORIES.items()}
+    assert found == {name: expected for name, (_, expected) in HISTORIES.items()}

@@ -1,0 +1,77 @@
+/** Keeps the cluster's history up to date while a view shows it. The history outlives the view. */
+
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { merged } from "./history.js";
+import { poll } from "./poll.js";
+import { href } from "./router.js";
+import { cluster, me } from "./session.js";
+
+const PATH = "/v1/cluster/activity";
+const TIMEOUT_MS = 3000;
+/** A node's history is at least this long unless the node has started since. */
+const FULL_HISTORY_MS = 14 * 60_000;
+const RANGES = new Map([[60, "1 min"], [300, "5 min"], [900, "15 min"], [3600, "1 h"]]);
+
+let history = null;
+/** The history belongs to one cluster and to the grants of one user. */
+let owner = null;
+
+/**
+ * Call `callback(history, error)` at once and after each request, until the signal aborts. The history is null
+ * until the first response. The error is that of the latest request, if it failed.
+ */
+export function followHistory(callback, ms, signal) {
+  const refresh = async () => {
+    let failure = null;
+    try {
+      const response = await get(PATH, { after: current()?.cursor }, { signal, timeoutMs: TIMEOUT_MS });
+      const before = current() ?? (await fromPeer(response, signal));
+      signal.throwIfAborted();
+      if (before || response.complete) history = merged(before, response);
+    } catch (error) {
+      if (error.name !== "ApiError") throw error;
+      failure = error;
+    }
+    callback(history, failure);
+  };
+  callback(current(), null);
+  poll(refresh, ms, signal);
+}
+
+function current() {
+  const key = JSON.stringify([cluster()?.founding_id, me()]);
+  if (key !== owner) [history, owner] = [null, key];
+  return history;
+}
+
+/** A node that was restarted or paused does not know what happened meanwhile. Ask the peer that has restarted least often. */
+async function fromPeer(response, signal) {
+  const { nodes } = cluster();
+  const isShort = response.now_ms - response.since_ms < FULL_HISTORY_MS;
+  const hasRestarted = isShort && nodes.some((node) => node.id === response.node && node.incarnation > 1);
+  const wasPaused = response.changes.some((change) => change.node === response.node && change.state === "down");
+  const [peer] = nodes
+    .filter((node) => node.id !== response.node && node.state === "up")
+    .sort((a, b) => a.incarnation - b.incarnation);
+  if (!peer || !(hasRestarted || wasPaused)) return null;
+  try {
+    return merged(null, await get(PATH, null, { signal, node: peer.id, timeoutMs: TIMEOUT_MS }));
+  } catch (error) {
+    if (error.name !== "ApiError") throw error;
+    return null;
+  }
+}
+
+/** The seconds in the URL's parameter `range`, or `fallback` if it is not one of the choices. */
+export function rangeOf(params, fallback) {
+  const seconds = Number(params.get("range"));
+  return RANGES.has(seconds) ? seconds : fallback;
+}
+
+/** Links that choose how much of the history the view at `path` shows. */
+export function rangePicker(path, chosen) {
+  return h("nav", { class: "range-picker", "aria-label": "Time range" },
+    [...RANGES].map(([range, label]) =>
+      h("a", { href: href(path, { range }), "aria-current": range === chosen ? "true" : null }, label)));
+}

@@ -1,0 +1,116 @@
+/**
+ * The cluster's recent history, merged from responses of GET /v1/cluster/activity. Pure.
+ *
+ * The responses may come from different nodes. A complete response replaces the time that it covers and
+ * leaves what is older, so the history survives the loss and the restart of the node that reported it.
+ *
+ * @typedef {{time: number, value: string|null|undefined, term?: number}[]} Track
+ *   Each value holds until the next step. It is undefined where it is unknown; a leader is null where there is none.
+ * @typedef {object} History
+ * @property {number} since
+ * @property {number} now
+ * @property {Track[]} leaders By partition.
+ * @property {Map<string, Track>} nodes The states of the nodes.
+ * @property {{time_ms: number, nodes: object}[]} samples
+ * @property {number} interval The time between two samples.
+ * @property {object[]} lag
+ * @property {boolean} redacted The user may see neither samples nor lag.
+ * @property {string} cursor
+ * @property {string} node The node that reported last.
+ */
+
+/** An open page keeps more than the 15 minutes that a node keeps. */
+export const KEPT_MS = 3600_000;
+/** How long after its return a node may still not know all leaders. */
+const SETTLING_MS = 5000;
+
+/**
+ * @param {?History} history
+ * @returns {History} The history with a response added.
+ */
+export function merged(history, response) {
+  const { complete, now_ms: now } = response;
+  let { leaders, nodes } = withChanges(complete ? initialTracks(response) : history, response.changes);
+  if (complete && history) {
+    const cut = Math.max(response.since_ms, Math.min(history.now, reliableFrom(history, response.node)));
+    const join = (old = [], fresh = []) => joined(old, history.now, fresh, cut);
+    const ids = new Set([...history.nodes.keys(), ...nodes.keys()]);
+    leaders = leaders.map((track, partition) => join(history.leaders[partition], track));
+    nodes = new Map([...ids].map((id) => [id, join(history.nodes.get(id), nodes.get(id))]));
+  }
+
+  const since = Math.max(Math.min(history?.since ?? Infinity, response.since_ms), now - KEPT_MS);
+  const firstNew = response.samples[0]?.time_ms ?? Infinity;
+  const old = response.redacted ? [] : (history?.samples ?? []);
+  const isOlder = (time) => time >= since && time <= now && time < firstNew - response.interval_ms / 2;
+  const isMember = ([, track]) => track.some((step) => step.value && step.value !== "removed");
+  return {
+    since,
+    now,
+    leaders: leaders.map((track) => trimmed(track, since)),
+    nodes: new Map([...nodes].map(([id, track]) => [id, trimmed(track, since)]).filter(isMember)),
+    samples: [...old.filter((sample) => isOlder(sample.time_ms)), ...response.samples],
+    interval: response.interval_ms,
+    lag: response.lag,
+    redacted: response.redacted,
+    cursor: response.cursor,
+    node: response.node,
+  };
+}
+
+function initialTracks({ initial, since_ms: time }) {
+  return {
+    leaders: initial.leaders.map((value) => [{ time, value }]),
+    nodes: new Map(Object.entries(initial.nodes).map(([id, value]) => [id, [{ time, value }]])),
+  };
+}
+
+function withChanges(tracks, changes) {
+  const leaders = tracks.leaders.map((track) => [...track]);
+  const nodes = new Map([...tracks.nodes].map(([id, track]) => [id, [...track]]));
+  for (const { kind, time_ms: time, partition, leader, term, node, state } of changes) {
+    if (kind === "leader") add(leaders[partition], { time, value: leader, term });
+    if (kind !== "node") continue;
+    if (!nodes.has(node)) nodes.set(node, []);
+    add(nodes.get(node), { time, value: state });
+  }
+  return { leaders, nodes };
+}
+
+/** A node that was paused or cut off saw no leaders, although the others had some. Their account is better. */
+function reliableFrom(history, node) {
+  const absence = spans(history.nodes.get(node) ?? [], history.now).findLast((span) => span.value === "down");
+  return absence ? absence.end + SETTLING_MS : 0;
+}
+
+/** The old track before `cut`, and the fresh one from there. A time that neither covers is unknown. */
+function joined(old, oldEnd, fresh, cut) {
+  const track = old.filter((step) => step.time < cut);
+  if (track.length && oldEnd < cut) add(track, { time: oldEnd, value: undefined });
+  add(track, { ...fresh.findLast((step) => step.time <= cut), time: cut });
+  for (const step of fresh) if (step.time > cut) add(track, step);
+  return track;
+}
+
+function add(track, step) {
+  const last = track.at(-1);
+  if (last && last.value === step.value) return;
+  track.push({ ...step, time: Math.max(step.time, last?.time ?? 0) });
+}
+
+function trimmed(track, since) {
+  return track.slice(Math.max(0, track.findLastIndex((step) => step.time < since)));
+}
+
+/** A track's known values as `{start, end, value, term}`. The last one ends at `now`. */
+export function spans(track, now) {
+  return track
+    .map(({ time, value, term }, index) => ({ start: time, end: track[index + 1]?.time ?? now, value, term }))
+    .filter((span) => span.value !== undefined);
+}
+
+/** The last `seconds` of the history, or all of it if it is shorter, but at least a minute. */
+export function lastSeconds(history, seconds) {
+  const length = Math.min(1000 * seconds, Math.max(60_000, history.now - history.since));
+  return { from: history.now - length, to: history.now };
+}

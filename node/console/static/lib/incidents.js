@@ -1,0 +1,190 @@
+/**
+ * Turns the changes of leaders and node states into incidents: what happened, and what it cost. Pure.
+ *
+ * @typedef {object} Outage A partition's time without a leader, and so without writes.
+ * @property {number} partition
+ * @property {number} start
+ * @property {number} end The present, if it is open.
+ * @property {boolean} isOpen
+ * @property {string|undefined} before The leader before it, if that is known.
+ * @property {string|undefined} after
+ * @property {number|undefined} term The term of the leader after it.
+ *
+ * @typedef {object} Incident
+ * @property {number} time
+ * @property {"loss"|"stop"|"return"|"removal"|"election"} kind
+ * @property {string|null} node
+ * @property {Outage[]} outages
+ * @property {number} pause The longest of the outages.
+ * @property {boolean} isOpen Whether a partition still has no leader.
+ * @property {string} cause The first sentence.
+ * @property {string} effect Further sentences; may be empty.
+ */
+
+import { duration, plural } from "./format.js";
+import { listed } from "./words.js";
+
+/** A node and its partitions are seen to fail at almost the same time. */
+const TOGETHER_MS = 1000;
+/** The longest pause between changes that belong to one incident. */
+const RELATED_MS = 5000;
+/** A node that is back gets its partitions when it has caught up. */
+const CATCH_UP_MS = 120_000;
+
+/** @returns {Outage[]} In the order of their starts. A direct change of leader is an outage of no length. */
+export function outagesOf({ leaders, now }) {
+  const ofTrack = (track, partition) =>
+    track.flatMap(({ time: start, value, term }, index) => {
+      const [before, next] = [track[index - 1]?.value, track[index + 1]];
+      if (value === null) {
+        return { partition, start, end: next?.time ?? now, isOpen: !next, before, after: next?.value, term: next?.term };
+      }
+      return value && before ? { partition, start, end: start, isOpen: false, before, after: value, term } : [];
+    });
+  return leaders.flatMap(ofTrack).sort((a, b) => a.start - b.start);
+}
+
+/** @returns {Incident[]} The newest first. Each outage belongs to exactly one. */
+export function incidentsOf(history) {
+  const absences = [...history.nodes].flatMap(([node, track]) => absencesOf(node, track)).sort((a, b) => a.start - b.start);
+  const losses = absences.filter((one) => one.wasUp).map((one) => ({ ...one, outages: [] }));
+  const claim = (outages, findOwner) =>
+    outages.filter((outage) => {
+      const owner = findOwner(outage);
+      owner?.outages.push(outage);
+      return !owner;
+    });
+
+  let rest = claim(outagesOf(history), (outage) =>
+    losses.find((loss) => lostLeader(loss, outage)) ?? losses.findLast((loss) => lostQuorum(loss, outage)));
+  const stops = losses.filter((loss) => loss.isDown && !loss.outages.length);
+  rest = claim(rest, (outage) => stops.find((stop) => handedOver(stop, outage)));
+  // A node that was only suspected for a moment, without consequences, is no incident.
+  const noticed = losses.filter((loss) => loss.isDown || loss.outages.length);
+  const returns = [...noticed, ...absences.filter((one) => !one.wasUp && one.isDown)]
+    .filter((one) => one.next === "up")
+    .map((one) => ({ ...one, outages: [] }))
+    .sort((a, b) => a.end - b.end);
+  rest = claim(rest, (outage) => returns.findLast((back) => tookOver(back, outage)));
+
+  return [
+    ...noticed.map((loss) => (stops.includes(loss) && loss.outages.length ? stopIncident(loss) : lossIncident(loss))),
+    ...returns.map(returnIncident),
+    ...[...history.nodes].flatMap(([node, track]) => removalIncidents(node, track)),
+    ...bursts(rest).map(electionIncident),
+  ].sort((a, b) => b.time - a.time);
+}
+
+/** The time range that shows an incident in detail. */
+export function closeUp({ time, outages }) {
+  const start = outages.reduce((first, one) => Math.min(first, one.start), time);
+  const end = outages.reduce((last, one) => Math.max(last, one.end), time);
+  const margin = outages.length ? Math.max(10, Math.round((end - start) / 2)) : RELATED_MS;
+  return { from: start - margin, to: end + margin };
+}
+
+/** The periods in which a node was suspect or down. `next` is the state that ended one. */
+function absencesOf(node, track) {
+  const found = [];
+  let open = null;
+  track.forEach(({ time, value }, index) => {
+    if (value === "suspect" || value === "down") {
+      if (!open) found.push((open = { node, start: time, end: Infinity, wasUp: track[index - 1]?.value === "up" }));
+      open.isDown ||= value === "down";
+    } else if (open) {
+      Object.assign(open, { end: time, next: value });
+      open = null;
+    }
+  });
+  return found;
+}
+
+function lostLeader(loss, { before, start, end }) {
+  return before === loss.node && start >= loss.start - TOGETHER_MS && start < loss.end && end > loss.start;
+}
+
+/** A surviving leader stepped down, and no election followed soon. */
+function lostQuorum(loss, { start, end, isOpen }) {
+  const followed = start >= loss.start - TOGETHER_MS && start < Math.min(loss.start + RELATED_MS, loss.end);
+  return followed && (isOpen || end >= loss.end || end - start > TOGETHER_MS);
+}
+
+function handedOver(stop, { before, end }) {
+  return before === stop.node && end <= stop.start && end > stop.start - RELATED_MS;
+}
+
+function tookOver(back, { after, end }) {
+  return after === back.node && end >= back.end && end < back.end + CATCH_UP_MS;
+}
+
+/** Outages in the order of their starts, split where nothing happened for a while. */
+function bursts(outages) {
+  const found = [];
+  for (const outage of outages) {
+    if (found.length && outage.start - found.at(-1).at(-1).start < RELATED_MS) found.at(-1).push(outage);
+    else found.push([outage]);
+  }
+  return found;
+}
+
+function lossIncident({ node, start, isDown, outages }) {
+  const cause = isDown ? `${node} was lost.` : `${node} did not respond for a moment.`;
+  return incident("loss", start, node, outages, cause, recovery(outages) || "No partition changed its leader.");
+}
+
+function stopIncident({ node, start, outages }) {
+  return incident("stop", start, node, outages, `${node} stopped.`, `It first handed over ${transferred(outages)}.`);
+}
+
+function returnIncident({ node, start, end, wasUp, outages }) {
+  const cause = wasUp ? `${node} was back after ${duration(end - start)}.` : `${node} came up.`;
+  return incident("return", end, node, outages, cause, outages.length ? `It took over ${transferred(outages)}.` : "");
+}
+
+function removalIncidents(node, track) {
+  return track
+    .filter((step) => step.value === "removed")
+    .map((step) => incident("removal", step.time, node, [], `${node} left the cluster.`, ""));
+}
+
+function electionIncident(outages) {
+  const leaders = [...new Set(outages.map((one) => one.after).filter(Boolean))].sort();
+  const cause = leaders.length ? `${listed(leaders)} won ${plural(outages.filter((one) => one.after).length, "election")}.` : "Writes stopped.";
+  return incident("election", outages[0].start, null, outages, cause, recovery(outages));
+}
+
+function incident(kind, time, node, outages, cause, effect) {
+  return { kind, time, node, outages, pause: longest(outages), isOpen: outages.some((one) => one.isOpen), cause, effect };
+}
+
+function recovery(outages) {
+  const sentence = (some, one, many) => {
+    const number = partitionCount(some);
+    // An outage that began or ended outside the known history is longer than what was seen of it.
+    const isPartial = some.some(({ before, after, isOpen }) => !before || !(after || isOpen));
+    const length = `${isPartial ? "at least " : ""}${pauseText(longest(some))}`;
+    return number ? [`${plural(number, "partition")} ${number === 1 ? one : many} ${length}.`] : [];
+  };
+  return [
+    ...sentence(outages.filter((one) => one.after), "had a new leader after", "had new leaders after"),
+    ...sentence(outages.filter((one) => one.isOpen), "has had no leader for", "have had no leader for"),
+    ...sentence(outages.filter((one) => !one.after && !one.isOpen), "had no leader for", "had no leader for"),
+  ].join(" ");
+}
+
+function transferred(outages) {
+  return `${plural(partitionCount(outages), "partition")}; the longest pause in writes was ${pauseText(longest(outages))}`;
+}
+
+/** The length of an outage. Times are whole milliseconds, so 0 is a short pause rather than none. */
+export function pauseText(ms) {
+  return ms < 1 ? "under 1 ms" : duration(ms);
+}
+
+function partitionCount(outages) {
+  return new Set(outages.map((one) => one.partition)).size;
+}
+
+function longest(outages) {
+  return outages.reduce((most, one) => Math.max(most, one.end - one.start), 0);
+}

@@ -1,0 +1,262 @@
+/**
+ * Decides what the overview says about a cluster: its health, and the warnings with what to do. Pure.
+ *
+ * `cluster` is the response of GET /v1/cluster, and `lag` is that field of GET /v1/cluster/activity.
+ *
+ * @typedef {object} Warning
+ * @property {"bad"|"warn"|"info"} level "bad" means that some appends fail now.
+ * @property {string} title What is wrong, without a full stop.
+ * @property {{text: string, command?: string}[]} steps What it means, and what to do.
+ */
+
+import { count, plural } from "../lib/format.js";
+import { listed, ranges } from "../lib/words.js";
+
+/** The lag, over all partitions, above which a node reports that it is still catching up. */
+export const LAG_MAX = 1000;
+
+const STATUS = "allsource cluster status";
+const LEVELS = ["bad", "warn", "info"];
+
+/**
+ * Each partition with its leader (null if it has none that is alive) and the state of its replicas.
+ * @returns {{partition: number, leader: string|null, term: number, hasQuorum: boolean, spare: number,
+ *   isMoving: boolean, replicas: {node: string, state: "up"|"down"|"damaged", lag: number|null}[]}[]}
+ *   `spare` is the number of replicas that the partition can still lose.
+ */
+export function partitionsOf(cluster, lag = []) {
+  const nodes = new Map(cluster.nodes.map((node) => [node.id, node]));
+  const isDown = (id) => (nodes.get(id)?.state ?? "down") === "down";
+  return cluster.partitions.map((one) => {
+    const isDamaged = (id) => nodes.get(id).damaged.includes(one.partition) || (id === cluster.node && one.damaged);
+    const replicas = one.replicas.map((id) => ({
+      node: id,
+      state: isDown(id) ? "down" : isDamaged(id) ? "damaged" : "up",
+      lag: new Map(Object.entries(lag[one.partition] ?? {})).get(id) ?? null,
+    }));
+    const spare = replicas.filter(({ state }) => state === "up").length - Math.floor(replicas.length / 2) - 1;
+    return {
+      partition: one.partition,
+      leader: one.owner === null || isDown(one.owner) ? null : one.owner,
+      term: one.term,
+      replicas,
+      hasQuorum: spare >= 0,
+      spare,
+      isMoving: [...one.replicas].sort().join() !== [...one.wanted].sort().join(),
+    };
+  });
+}
+
+/** The entries that a node's working replicas lack, over all partitions. */
+export function lagOf(node, partitions) {
+  const replicas = partitions.flatMap((one) => one.replicas).filter((one) => one.node === node && one.state === "up");
+  return replicas.reduce((sum, one) => sum + (one.lag ?? 0), 0);
+}
+
+/** @returns {Warning[]} Worst first. */
+export function warningsOf(cluster, partitions) {
+  const checks = [leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, holds, moves];
+  return checks
+    .flatMap((check) => check(cluster, partitions))
+    .sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
+}
+
+/**
+ * The cluster's health: one sentence, and a second about the failures that it can still survive.
+ * @returns {{level: "ok"|"warn"|"bad", sentence: string, margin: string}}
+ */
+export function healthOf(cluster, partitions, warnings) {
+  const all = partitions.length === 1 ? "the partition accepts" : `all ${count(partitions.length)} partitions accept`;
+  const stopped = partitions.filter((one) => one.leader === null || isFull(one, cluster)).length;
+  if (stopped > 0) {
+    const which =
+      stopped === partitions.length
+        ? "No partition accepts writes"
+        : `${count(stopped)} of ${count(partitions.length)} partitions ${stopped === 1 ? "accepts" : "accept"} no writes`;
+    const down = cluster.nodes.filter((node) => node.state === "down").map((node) => node.id);
+    return { level: "bad", sentence: `${which}${down.length ? `, and ${are(down)} down` : ""}.`, margin: "" };
+  }
+  const margin = marginOf(cluster, partitions);
+  const down = cluster.nodes.filter(isLost).map((node) => node.id);
+  if (down.length) return { level: "warn", sentence: `${are(down)} down, and ${all} writes.`, margin };
+  const problems = warnings.filter((one) => one.level !== "info").length;
+  if (problems) {
+    const sentence = `${capitalized(all)} writes, but ${plural(problems, "warning")} ${problems === 1 ? "needs" : "need"} attention.`;
+    return { level: "warn", sentence, margin };
+  }
+  const up = cluster.nodes.filter((node) => node.state === "up").length;
+  return { level: "ok", sentence: `Healthy: ${plural(up, "node")} ${up === 1 ? "is" : "are"} up, and ${all} writes.`, margin };
+}
+
+function marginOf(cluster, partitions) {
+  const spare = Math.min(...partitions.map((one) => one.spare));
+  if (spare > 0) return `The cluster can lose any ${spare === 1 ? "one node" : `${spare} nodes`} and keep accepting writes.`;
+  if (cluster.nodes.length === 1) return "A single node has no failover.";
+  if (cluster.replication_factor < 3) return "A failover needs three replicas of each partition.";
+  return "One more failure can stop writes.";
+}
+
+function leaderless(cluster, partitions) {
+  const without = partitions.filter((one) => one.leader === null);
+  const [electing, stuck] = [without.filter((one) => one.hasQuorum), without.filter((one) => !one.hasQuorum)];
+  return [
+    stuck.length && {
+      level: "bad",
+      title: `No quorum for ${numbered(stuck)}`,
+      steps: [
+        { text: "Appends and linearizable reads fail until a majority of the replicas is back.", command: STATUS },
+        {
+          text:
+            "If a majority is lost with its disks, restore a backup. The last resort, on a stopped node, " +
+            "can lose acknowledged events:",
+          command: `allsource unsafe-recover FILE --id ${quoted(cluster.node)}`,
+        },
+      ],
+    },
+    electing.length && {
+      level: "bad",
+      title: `No leader for ${numbered(electing)}`,
+      steps: [
+        {
+          text: "Appends wait for an election. If this lasts, check the network between the nodes, and their logs.",
+          command: STATUS,
+        },
+      ],
+    },
+  ].filter(Boolean);
+}
+
+function fullDisks(cluster, partitions) {
+  const full = cluster.nodes.filter((node) => node.yields && node.state !== "down");
+  if (!full.length) return [];
+  const rejecting = partitions.filter((one) => isFull(one, cluster));
+  const effect = rejecting.length
+    ? `No replica has free space for ${numbered(rejecting)}, so appends there fail.`
+    : "Nodes with free space take over as leaders.";
+  return {
+    level: rejecting.length ? "bad" : "warn",
+    title: `The disk is nearly full on ${listed(full.map((node) => node.id))}`,
+    steps: [
+      { text: `${effect} Enlarge the disk, or list the checkpoints and remove old ones:`, command: "allsource checkpoint" },
+      { text: "To free the space of deleted events now:", command: "allsource scavenge" },
+    ],
+  };
+}
+
+function absentNodes(cluster) {
+  return cluster.nodes
+    .filter((node) => node.state === "down")
+    .map((node) => {
+      const id = quoted(node.id);
+      const start = `allsource node FILE --id ${id}`;
+      if (!isLost(node)) {
+        return { level: "info", title: `${node.id} has not joined yet`, steps: [{ text: "Start it:", command: start }] };
+      }
+      const steps = [
+        { text: "Start it with its config file. It catches up by itself.", command: start },
+        { text: "If its disk is lost, let an empty one take its place:", command: `allsource cluster replace ${id}` },
+      ];
+      return { level: "warn", title: `${node.id} is down`, steps };
+    });
+}
+
+function damagedReplicas(cluster, partitions) {
+  return cluster.nodes.flatMap(({ id }) => {
+    const damaged = partitions.filter((one) => one.replicas.some(({ node, state }) => node === id && state === "damaged"));
+    if (!damaged.length) return [];
+    const text =
+      `Keep ${id} running: it fetches new replicas once the others are all up. Then look for a faulty disk ` +
+      "or faulty memory. To follow the repair:";
+    return {
+      level: "warn",
+      title: `${id} has a damaged replica of ${numbered(damaged)}`,
+      steps: [{ text, command: `${STATUS} --watch` }],
+    };
+  });
+}
+
+function laggingNodes(cluster, partitions) {
+  return cluster.nodes
+    .filter((node) => node.membership === "member" && lagOf(node.id, partitions) > LAG_MAX)
+    .map(({ id }) => ({
+      level: "warn",
+      title: `${id} lags by ${count(lagOf(id, partitions))} log entries`,
+      steps: [
+        {
+          text: "A node catches up after a restart. If the lag does not shrink, check its disk, CPU and network.",
+          command: "allsource status",
+        },
+      ],
+    }));
+}
+
+function clocks(cluster) {
+  if (!cluster.clock_warnings.length) return [];
+  const steps = cluster.clock_warnings.map((text) => ({ text: `${capitalized(text)}.` }));
+  return { level: "warn", title: "A clock is wrong", steps: [...steps, { text: "Check NTP on that machine." }] };
+}
+
+function security(cluster) {
+  const command = "allsource status --security";
+  if (cluster.transition) {
+    const text = `${capitalized(cluster.transition)}. Find the remaining callers, then require TLS and tokens.`;
+    return { level: "warn", title: `${cluster.node} is in a transitional security mode`, steps: [{ text, command }] };
+  }
+  if (!cluster.open_to_others) return [];
+  const text = `${capitalized(cluster.open_to_others)}.`;
+  return { level: "info", title: "The cluster is open to others on the network", steps: [{ text, command }] };
+}
+
+function holds(cluster) {
+  return cluster.retention_holds.map(({ group, prefix, events }) => ({
+    level: "warn",
+    title: `Consumer group “${group}” holds back ${plural(events, "expired event")}${prefix ? ` under “${prefix}”` : ""}`,
+    steps: [
+      { text: "Retention waits for the group, so the disk fills up. Let it catch up:", command: about("show", group) },
+      { text: "If the group is abandoned, delete it:", command: about("delete", group) },
+    ],
+  }));
+}
+
+function moves(cluster, partitions) {
+  const moving = partitions.filter((one) => one.isMoving);
+  if (!moving.length) return [];
+  return {
+    level: "info",
+    title: `Replicas are moving for ${numbered(moving)}`,
+    steps: [{ text: "Appends and reads continue. To follow the progress:", command: `${STATUS} --watch` }],
+  };
+}
+
+/** Whether a node is down, as opposed to being expected for the first time. */
+function isLost(node) {
+  return node.state === "down" && !(node.membership === "joining" && node.incarnation === 0);
+}
+
+/** Whether every working replica of a partition is on a full disk. */
+function isFull(partition, cluster) {
+  const working = partition.replicas.filter((one) => one.state === "up");
+  return working.length > 0 && working.every((one) => cluster.nodes.find((node) => node.id === one.node).yields);
+}
+
+function numbered(partitions) {
+  const numbers = partitions.map((one) => one.partition);
+  return numbers.length === 1 ? `partition ${numbers[0]}` : `${count(numbers.length)} partitions (${ranges(numbers)})`;
+}
+
+function are(nodes) {
+  return `${listed(nodes)} ${nodes.length === 1 ? "is" : "are"}`;
+}
+
+function about(verb, group) {
+  return `allsource groups ${verb} ${group.startsWith("-") ? "-- " : ""}${quoted(group)}`;
+}
+
+/** One word of a POSIX shell. */
+function quoted(word) {
+  return /^[\w.:@/-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+}
+
+function capitalized(text) {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
