@@ -78,8 +78,8 @@ async function findNode() {
   const others = [...new Set([HOME, ...[...members.keys()].map(baseOf)])].filter((url) => url !== base);
   const first = (urls, path) => Promise.any(urls.map((url) => probe(url, path))).catch(() => null);
   // Without a quorum no node may be ready, but a live one still reports the cluster's state.
-  const found =
-    (await first([base], "health/live")) ?? (await first(others, "health/ready")) ?? (await first(others, "health/live"));
+  let found = null;
+  for (const path of ["health/ready", "health/live"]) found ??= (await first([base], path)) ?? (await first(others, path));
   if (found) use(found);
   else if (!lostSince) change(base, Date.now());
   return Boolean(found);

@@ -9,6 +9,7 @@ import { badge, card, empty, errorBox, loading, nodeLabel, table, update } from 
 
 const PAGE_SIZE = 25;
 const POLL_MS = 3000;
+const COLUMNS = ["Time", "Action", "Outcome", "User", "Address", "Node"];
 const OUTCOMES = { ActDone: ["ok", "Done"], ActFailed: ["bad", "Failed"], TurnedAway: ["warn", "Rejected"] };
 
 export function renderAudit(root, params, signal) {
@@ -22,7 +23,7 @@ export function renderAudit(root, params, signal) {
       if (!exists) return update(root, auditCard(null, empty("No records yet")));
       const found = await get("/v1/streams/$audit/events", { direction: "backward", from, limit: PAGE_SIZE }, { signal });
       hasPage = true;
-      update(root, auditCard(pager(found), table(["Time", "Outcome", "User", "Action", "Address", "Node"], found.events.map(row))));
+      update(root, auditCard(pager(found), table(COLUMNS, found.events.map(row))));
     } catch (error) {
       if (!signal.aborted && !(hasPage && error.code === "unreachable")) update(root, errorBox(error, load));
     }
@@ -41,7 +42,7 @@ function pager({ events, current_version: newest, next_from: older }) {
   const first = events[0]?.version ?? 0;
   const link = (label, from) => h("a", { class: "button", href: href("/operations", { tab: "audit", from }) }, label);
   return [
-    events.length > 0 && h("span", { class: "hint" }, `${count(first)} to ${count(events.at(-1).version)} of ${count(newest)}`),
+    events.length > 0 && h("span", { class: "hint" }, `${count(newest - first + 1)}–${count(newest - first + events.length)} of ${count(newest)}`),
     first < newest && link("Newer", first + PAGE_SIZE < newest ? first + PAGE_SIZE : null),
     older && link("Older", older),
   ];
@@ -60,11 +61,11 @@ function row({ type, timestamp, data }) {
   const stream = record.stream && h("a", { href: href("/stream", { id: record.stream }) }, name(record.stream));
   return [
     h("span", { class: "nowrap" }, time(record.at ?? timestamp, { date: true })),
-    badge(...(OUTCOMES[type] ?? ["muted", type])),
-    name(record.who ?? ""),
     h("div", { class: "audit-action" },
       stream && record.operation ? [record.operation, " ", stream] : name(record.what ?? ""),
       notes.length > 0 && h("div", { class: "hint" }, name(notes.join(" · ")))),
+    badge(...(OUTCOMES[type] ?? ["muted", type])),
+    name(record.who ?? ""),
     h("span", { class: "mono nowrap" }, record.address),
     record.node && nodeLabel(record.node),
   ];

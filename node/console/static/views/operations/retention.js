@@ -6,7 +6,7 @@ import { count, plural } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
 import { href } from "../../lib/router.js";
 import { can, cluster } from "../../lib/session.js";
-import { button, card, dialog, empty, errorBox, field, loading, notice, table, toast, update } from "../../lib/ui.js";
+import { button, card, dialog, empty, errorBox, facts, field, loading, notice, table, toast, update } from "../../lib/ui.js";
 
 const POLL_MS = 5000;
 const LIMITS = [
@@ -39,7 +39,7 @@ export function renderRetention(root, params, signal) {
 }
 
 function prefixLabel(prefix) {
-  return prefix ? h("span", { class: "mono" }, name(prefix)) : h("em", null, "All streams");
+  return prefix ? h("span", { class: "mono" }, name(prefix)) : h("em", { class: "nowrap" }, "All streams");
 }
 
 function policyList(stored) {
@@ -75,12 +75,12 @@ function holds() {
 }
 
 function edit(stored, policy) {
-  const input = (value, attrs) => h("input", { value: value ?? "", autocomplete: "off", spellcheck: "false", ...attrs });
-  const prefix = input(policy?.prefix, { readonly: Boolean(policy) });
+  const input = (value) => h("input", { value, autocomplete: "off", spellcheck: "false" });
+  const prefix = input();
   const limits = LIMITS.map(({ key }) => input(policy?.[key]));
   const waits = h("input", { type: "checkbox", checked: policy?.wait_for_groups !== false });
   const fields = [
-    field("Prefix", prefix, "Leave empty for all streams."),
+    policy ? facts([["Prefix", prefixLabel(policy.prefix)]]) : field("Prefix", prefix, "Leave empty for all streams."),
     h("div", { class: "policy-limits" }, LIMITS.map(({ label, hint }, index) => field(label, limits[index], hint))),
     field("Keep events until the consumer groups have handled them", waits),
   ];
