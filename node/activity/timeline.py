@@ -97,7 +97,7 @@ class Timeline:
             if isinstance(record, LeaderRecord):
                 leaders[record.partition] = record.before
             elif record.before is None:
-                del states[record.node]
+                states.pop(record.node, None)
             else:
                 states[record.node] = record.before
         return leaders, states, records[::-1]
