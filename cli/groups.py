@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Any, TypeVar
 
 import click
@@ -14,9 +13,10 @@ from allsource.cli.output import echo_json, echo_table, require_terminal, say, t
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.selection import start_of
 from allsource.client import Client, ConsumerGroup, GroupState, NotFound, ParkedEvent
-from allsource.storage.model.groups import check_group, group_exists, group_of_stream, stream_of_group
+from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import printable
+from allsource.storage.subscriptions.group_records import newest_type
 
 _T = TypeVar("_T")
 _JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
@@ -43,15 +43,9 @@ async def _check_known(client: Client, name: str, *, deleted: bool) -> None:
     """Raise `NotFound` for a group that never had a member, and unless `deleted` for one that was deleted.
     A mistyped name would otherwise look like a group that has handled nothing."""
     check_group(name)
-    with suppress(NotFound):
-        if await _exists(client, name) or deleted:
-            return
-    raise NotFound(f"no consumer group {name!r}; `allsource groups list` shows them", group=name)
-
-
-async def _exists(client: Client, name: str) -> bool:
-    newest = (await client.read_stream(stream_of_group(name), limit=1, backward=True)).events[0]
-    return group_exists(newest.type)
+    newest = await newest_type(client, name)
+    if not (group_exists(newest) or (newest and deleted)):
+        raise NotFound(f"no consumer group {name!r}; `allsource groups list` shows them", group=name)
 
 
 def _say_if_idle(state: GroupState) -> None:
@@ -94,7 +88,7 @@ async def states_of_groups(client: Client) -> list[GroupState]:
     """The state of every existing group, sorted by name."""
     streams = await client.list_streams(prefix=GROUPS, limit=None)
     names = [name for one in streams if (name := group_of_stream(one.stream))]
-    known = [name for name in names if await _exists(client, name)]
+    known = [name for name in names if group_exists(await newest_type(client, name))]
     return list(await asyncio.gather(*[client.group(name).state() for name in known]))
 
 

@@ -30,7 +30,6 @@ from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
-from allsource.client.consuming.failures import GroupFailure
 from allsource.client.consuming.group import ConsumerGroup, GroupPartition, GroupState, ParkedEvent
 from allsource.client.consuming.options import Backoff, Context
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
@@ -74,6 +73,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.subscriptions.group_records import GroupFailure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [

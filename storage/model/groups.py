@@ -13,6 +13,8 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import GROUPS, check_name, partition_of
 
 NAME_BYTES_MAX = 64
+ATTEMPTS_BASE = 1024
+"""The attempts mark holds the position times this number, plus the number of attempts."""
 _MARKS = "group/"
 """What the names of groups' marks begin with."""
 
@@ -81,6 +83,11 @@ def owner_of_mark(mark: str) -> str:
 def attempts_mark(name: str) -> str:
     """The name of the mark that counts unfinished attempts to handle events, and records where."""
     return f"{_MARKS}{name}/attempts"
+
+
+def attempted_position(attempts: int) -> int:
+    """The first position of the last attempt that the attempts mark records; 0 if there is none."""
+    return attempts // ATTEMPTS_BASE
 
 
 def crashes_mark(name: str) -> str:

@@ -17,6 +17,8 @@ from allsource.client.consuming.options import Table
 from allsource.cluster.protocol.requests import AppendResult, MarkState
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.groups import (
+    ATTEMPTS_BASE,
+    attempted_position,
     attempts_mark,
     claim_mark,
     crashes_mark,
@@ -29,9 +31,7 @@ from allsource.storage.model.groups import (
     table_mark,
 )
 
-_ATTEMPTS_BASE = 1024
-"""The attempts mark holds the position times this number, plus the number of attempts."""
-_ENDED = _ATTEMPTS_BASE - 1
+_ENDED = ATTEMPTS_BASE - 1
 """In place of the number of attempts: the last attempt finished."""
 
 
@@ -99,7 +99,7 @@ async def claim(
             position = await _place_in(table, group, partition, generation, begin)
         generation += 1
     parking = await take()
-    suspect = attempted_position(tried) if tried.position % _ATTEMPTS_BASE != _ENDED else 0
+    suspect = attempted_position(tried.position) if tried.position % ATTEMPTS_BASE != _ENDED else 0
     if table is not None:  # the table has the real position; the mark only reports it
         known = await table.claim(group, partition, generation)
         skipped = (await marks.read_mark(partition, skip_mark(group))).position
@@ -119,7 +119,7 @@ async def claim(
     if suspect <= position or (table is None and suspect > position + 1):
         return Claim(partition, generation, position, 0, 0, parking)
     crashed = await marks.read_mark(partition, crashes_mark(group))
-    crashes = crashed.position % _ATTEMPTS_BASE if crashed.generation == tried.generation else 0
+    crashes = crashed.position % ATTEMPTS_BASE if crashed.generation == tried.generation else 0
     return Claim(partition, generation, position, suspect, crashes, parking)
 
 
@@ -136,20 +136,15 @@ async def _place_in(
 
 def attempt_at(claimed: Claim, group: str, position: int) -> Mark:
     """The mark that records an attempt at the events after `position`."""
-    return Mark(attempts_mark(group), (position + 1) * _ATTEMPTS_BASE + 1, claimed.generation)
-
-
-def attempted_position(attempts: MarkState) -> int:
-    """The position of the first event of the last recorded attempt; 0 if there is none."""
-    return attempts.position // _ATTEMPTS_BASE
+    return Mark(attempts_mark(group), (position + 1) * ATTEMPTS_BASE + 1, claimed.generation)
 
 
 def crashes_at(claimed: Claim, group: str, update: int, crashes: int) -> Mark:
     """The mark that tells a successor the number of crashes at the last recorded attempt. `update` counts
     the claim's updates of this mark, so that the mark moves forward when the number falls."""
-    return Mark(crashes_mark(group), update * _ATTEMPTS_BASE + min(crashes, _ENDED), claimed.generation)
+    return Mark(crashes_mark(group), update * ATTEMPTS_BASE + min(crashes, _ENDED), claimed.generation)
 
 
 def attempt_ended(attempt: Mark) -> Mark:
     """The mark that records that the attempt finished without a crash."""
-    return attempt._replace(position=attempt.position // _ATTEMPTS_BASE * _ATTEMPTS_BASE + _ENDED)
+    return attempt._replace(position=attempt.position // ATTEMPTS_BASE * ATTEMPTS_BASE + _ENDED)

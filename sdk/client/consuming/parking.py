@@ -17,8 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import takewhile
 from typing import Any
@@ -29,11 +28,12 @@ from allsource.client.consuming.store import Store
 from allsource.client.pages import PartitionEvents
 from allsource.cluster.protocol.requests import WITH_NOTICES
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import MarkRefused, NotFound, TooLarge, WrongExpectedVersion
+from allsource.storage.model.errors import MarkRefused, TooLarge, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.subscriptions.group_records import links_that_count
 
 ERROR_CHARACTERS_MAX = 1000
 CRASHED = "members crashed while they handled it"
@@ -45,19 +45,6 @@ REWRITE_LINKS_MAX = 1000
 """The rewrite is one append, so it is skipped if there are more live links than this."""
 
 _log = logging.getLogger("allsource.consumer")
-
-
-async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, None]:
-    """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
-    first = 1
-    with suppress(NotFound):
-        async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as found:
-            async for deleted in found:
-                first = deleted.version
-                break
-        async with aclosing(store.stream(links, from_version=first)) as found:
-            async for link in found:
-                yield link
 
 
 class Parking:

@@ -1,0 +1,250 @@
+"""`GroupControl`: inspects and changes a consumer group while its members run.
+
+The client library and the HTTP API both use it, each with its own access to the cluster.
+
+A change of a partition's mark uses a higher generation. That fences the member that holds the partition,
+which claims it again and continues from the new position. A group with a table has its position there, so a
+skip is also stored in a mark of its own, which the next claim applies to the table.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Literal, NamedTuple, Protocol
+
+from allsource.storage.model.arguments import whole_number
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import InvalidRequest, MarkRefused, WrongExpectedVersion
+from allsource.storage.model.events import Event, Events, NewEvent
+from allsource.storage.model.expected import Expectation
+from allsource.storage.model.groups import (
+    PAUSED,
+    REPLAY_ASKED,
+    RESUMED,
+    attempts_mark,
+    check_group,
+    mark_of_group,
+    parked_stream,
+    skip_mark,
+    stream_of_group,
+)
+from allsource.storage.model.subscriptions import Track
+from allsource.storage.subscriptions.group_records import (
+    GroupFailure,
+    GroupReader,
+    ParkedEvent,
+    apply_link,
+    current_failures,
+    links_that_count,
+    parked_event,
+)
+
+ABOVE_CLAIMS = 1000
+"""A change raises the generation by this much. A member that read the mark earlier claims the next
+generation; if the change used that one too, the member would restore its old position or miss the
+change."""
+
+
+class GroupStore(GroupReader, Protocol):
+    """The reads and writes of a group's streams and marks, as `Client` has them."""
+
+    async def move_marks(self, partition: int, marks: Iterable[Mark]) -> object: ...
+
+    async def append(
+        self, stream: str, events: Events, expected_version: Expectation = "any"
+    ) -> object: ...
+
+
+class PartitionEnds(Protocol):
+    """The part of a `Feed` that tells where the partitions end."""
+
+    @property
+    def partition_count(self) -> int: ...
+
+    async def newest(self, track: Track) -> int: ...
+
+
+class Assignment(Protocol):
+    """What the group's coordinator knows (`MemberShare`)."""
+
+    @property
+    def paused(self) -> bool: ...
+
+    @property
+    def version(self) -> int: ...
+
+    @property
+    def holders(self) -> tuple[tuple[int, str], ...]: ...
+
+
+Write = Callable[[], Awaitable[object]]
+
+
+class GroupPartition(NamedTuple):
+    """A group's progress in one partition."""
+
+    partition: int
+    member: str
+    """The member that holds it; empty if none does."""
+    position: int
+    """Every event up to here is handled."""
+    newest: int
+    """The position of the partition's newest event."""
+
+    @property
+    def lag(self) -> int:
+        """The number of unhandled positions, including events that the group's filter excludes."""
+        return max(0, self.newest - self.position)
+
+
+class _GroupFields(NamedTuple):
+    name: str
+    paused: bool
+    partitions: tuple[GroupPartition, ...]
+
+
+class GroupState(_GroupFields):
+    """The current state of a consumer group. As a tuple, it has the three fields of release 103af6a."""
+
+    failures: tuple[GroupFailure, ...] = ()
+    """The failures that the group has not got past, at most one for each partition, newest first."""
+
+    @property
+    def last_error(self) -> str:
+        """The error of the newest failure; empty if there is none."""
+        return self.failures[0].error if self.failures else ""
+
+    @property
+    def status(self) -> Literal["paused", "stopped", "failing", "running"]:
+        """`stopped`: no member holds a partition. `failing`: members are at work, but one has failed at an
+        event that is still not handled."""
+        if self.paused:
+            return "paused"
+        if not self.members:
+            return "stopped"
+        return "failing" if self.failures else "running"
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The members that hold partitions."""
+        return tuple(sorted({one.member for one in self.partitions} - {""}))
+
+    @property
+    def lag(self) -> int:
+        """The total lag of all partitions."""
+        return sum(one.lag for one in self.partitions)
+
+
+class GroupControl:
+    """One consumer group. `beat` asks the coordinator of the named group for its assignment. `retry` runs
+    each write, which is idempotent."""
+
+    def __init__(
+        self,
+        name: str,
+        store: GroupStore,
+        ends: PartitionEnds,
+        beat: Callable[[str], Awaitable[Assignment]],
+        retry: Callable[[Write], Awaitable[object]] = lambda write: write(),
+    ) -> None:
+        check_group(name)
+        self.name = name
+        self._store, self._ends, self._beat, self._retry = store, ends, beat, retry
+
+    @property
+    def _partitions(self) -> range:
+        return range(self._ends.partition_count)
+
+    async def state(self) -> GroupState:
+        """Return the member and the position of each partition, and the group's failures."""
+        share = await self._beat(self.name)
+        holders = dict(share.holders)
+
+        async def one(partition: int) -> GroupPartition:
+            mark, newest = await asyncio.gather(
+                self._store.read_mark(partition, mark_of_group(self.name)),
+                self._ends.newest(Track("partition", partition)),
+            )
+            return GroupPartition(partition, holders.get(partition, ""), mark.position, newest)
+
+        found = await asyncio.gather(*[one(partition) for partition in self._partitions])
+        failures = await current_failures(self._store, self.name, len(self._partitions))
+        state = GroupState(self.name, share.paused, tuple(found))
+        state.failures = failures
+        return state
+
+    async def pause(self) -> None:
+        """Make all members finish their events in progress and then wait until `resume`."""
+        await self._say(PAUSED)
+
+    async def resume(self) -> None:
+        """Let the members continue."""
+        await self._say(RESUMED)
+
+    async def _say(self, kind: str, expected: Expectation = "any") -> None:
+        event = NewEvent.json(kind)
+        await self._retry(lambda: self._store.append(stream_of_group(self.name), event, expected))
+
+    def _checked(self, partition: int) -> int:
+        return whole_number("partition", partition, 0, len(self._partitions) - 1)
+
+    async def skip(self, partition: int, position: int) -> None:
+        """Skip every event up to a position, such as one on which the handler fails. A group that is
+        already past it does not move. Raises `InvalidRequest` if the partition has no such position yet."""
+        newest = await self._ends.newest(Track("partition", self._checked(partition)))
+        if whole_number("position", position) > newest:
+            raise InvalidRequest(
+                f"partition {partition} ends at position {newest}: later positions cannot be skipped"
+            )
+        await self._move(partition, position, only_forward=True)
+        await self._tell()
+
+    async def _tell(self) -> None:
+        """Make the members check their claims, as any event in the group's stream does."""
+        share = await self._beat(self.name)
+        with suppress(WrongExpectedVersion):  # a concurrent pause or resume has notified them too
+            await self._say(PAUSED if share.paused else RESUMED, share.version)
+
+    async def _move(self, partition: int, position: int, *, only_forward: bool = False) -> None:
+        """Set a partition's mark, retrying if a member moves it concurrently."""
+        name = mark_of_group(self.name)
+        while True:
+            found = await self._store.read_mark(partition, name)
+            if only_forward and found.position >= position:
+                return
+            generation = found.generation + ABOVE_CLAIMS  # and reset the count of crashes
+            marks = [
+                Mark(name, position, generation),
+                Mark(attempts_mark(self.name), 0, generation),
+                Mark(skip_mark(self.name), position if only_forward else 0, generation),
+            ]
+            try:
+                await self._retry(lambda: self._store.move_marks(partition, marks))  # noqa: B023 (awaited here)
+            except MarkRefused:
+                continue
+            return
+
+    async def parked(self) -> list[ParkedEvent]:
+        """Return the parked events that were not replayed, ordered by partition."""
+        found = await asyncio.gather(*[self._parked_in(partition) for partition in self._partitions])
+        return [event for events in found for event in events]
+
+    async def _parked_in(self, partition: int) -> list[ParkedEvent]:
+        links: dict[int, Event] = {}
+        async for link in links_that_count(self._store, self._links(partition)):
+            apply_link(links, link, link)
+        return [event for position in sorted(links) if (event := parked_event(links[position]))]
+
+    def _links(self, partition: int) -> str:
+        return parked_stream(self.name, partition, len(self._partitions))
+
+    async def replay(self, stream: str = "") -> int:
+        """Replay the parked events of one stream or of all, and return their number. Events that fail again
+        stay parked. A partition without a member is replayed by its next member."""
+        wanted = [event for event in await self.parked() if stream in ("", event.stream)]
+        for partition in sorted({event.partition for event in wanted}):
+            asked = NewEvent.json(REPLAY_ASKED, {"stream": stream})
+            await self._retry(lambda: self._store.append(self._links(partition), asked))  # noqa: B023
+        return len(wanted)

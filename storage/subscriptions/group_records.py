@@ -1,0 +1,193 @@
+"""Reads what a consumer group records in its streams: that it exists, its parked events and its failures.
+
+Any consumer of a group may append to these streams. A malformed record is ignored, so that it cannot hide
+the state of this group or of others in a list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing, suppress
+from datetime import datetime
+from typing import Annotated, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.events import Event
+from allsource.storage.model.groups import (
+    DELETED,
+    FAILED,
+    PARKED,
+    REPLAYED,
+    attempted_position,
+    attempts_mark,
+    failures_stream,
+    mark_of_group,
+    stream_of_group,
+)
+
+RECENT = 100
+"""How many of the newest failures are read."""
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+_T = TypeVar("_T")
+
+
+class StoredMark(Protocol):
+    """The value of a mark."""
+
+    @property
+    def position(self) -> int: ...
+
+    @property
+    def generation(self) -> int: ...
+
+
+class EventPage(Protocol):
+    """A page of a stream."""
+
+    @property
+    def events(self) -> list[Event]: ...
+
+
+class GroupReader(Protocol):
+    """The reads of a group's streams and marks, as `Client` has them."""
+
+    async def read_mark(self, partition: int, name: str) -> StoredMark: ...
+
+    async def read_stream(self, stream: str, *, limit: int = 100, backward: bool = False) -> EventPage: ...
+
+    def stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        backward: bool = False,
+        types: Iterable[str] = (),
+        page: int = 1000,
+    ) -> AsyncGenerator[Event, None]: ...
+
+
+class ParkedEvent(NamedTuple):
+    """An event that a group has parked: a dead letter."""
+
+    partition: int
+    position: int
+    stream: str
+    version: int
+    type: str
+    attempts: int
+    """How often the handler failed; 0 if it was parked because an earlier event of its stream was."""
+    error: str
+
+
+class GroupFailure(NamedTuple):
+    """An error that stopped a member."""
+
+    partition: int
+    position: int
+    """The position of the event; 0 if no event was the cause."""
+    stream: str
+    """The stream of the event; empty if no event was the cause."""
+    error: str
+    time: datetime
+
+
+class _Link(msgspec.Struct):
+    position: _Number
+
+
+class _ParkedLink(_Link):
+    stream: str
+    version: _Number
+    type: str
+    attempts: _Number
+    error: str
+
+
+class _Failure(msgspec.Struct):
+    partition: _Number
+    position: _Number
+    stream: str
+    error: str
+    generation: _Number
+
+
+def _record(event: Event, kind: type[_T]) -> _T | None:
+    try:
+        return msgspec.convert(event.json(), kind)
+    except (ValueError, msgspec.ValidationError):
+        return None
+
+
+async def newest_type(store: GroupReader, group: str) -> str:
+    """The type of the newest event in a group's own stream, for `group_exists`. Empty if the group never
+    had a member."""
+    try:
+        events = (await store.read_stream(stream_of_group(group), limit=1, backward=True)).events
+    except NotFound:
+        return ""
+    return events[0].type if events else ""
+
+
+async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event, None]:
+    """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
+    first = 1
+    with suppress(NotFound):
+        async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as found:
+            async for deleted in found:
+                first = deleted.version
+                break
+        async with aclosing(store.stream(links, from_version=first)) as found:
+            async for link in found:
+                yield link
+
+
+def parked_event(link: Event) -> ParkedEvent | None:
+    """The event that a link parks; None for any other link."""
+    record = _record(link, _ParkedLink) if link.type == PARKED else None
+    return None if record is None else ParkedEvent(link.partition, *msgspec.structs.astuple(record))
+
+
+def apply_link(parked: dict[int, _T], link: Event, value: _T) -> None:
+    """Apply a partition's next link to its parked positions. A position that it parks maps to `value`."""
+    if event := parked_event(link):
+        parked[event.position] = value
+    elif link.type == DELETED:
+        parked.clear()
+    elif link.type == REPLAYED and (record := _record(link, _Link)):
+        parked.pop(record.position, None)
+
+
+async def current_failures(store: GroupReader, group: str, partitions: int) -> tuple[GroupFailure, ...]:
+    """The newest failure of each partition, if it still applies. The newest comes first."""
+    try:
+        page = await store.read_stream(failures_stream(group), limit=RECENT, backward=True)
+    except NotFound:
+        return ()
+    newest: dict[int, tuple[_Failure, datetime]] = {}
+    for event in page.events:
+        if event.type == FAILED and (record := _record(event, _Failure)) and record.partition < partitions:
+            newest.setdefault(record.partition, (record, event.timestamp))
+    found = await asyncio.gather(*[_if_current(store, group, *one) for one in newest.values()])
+    return tuple(failure for failure in found if failure is not None)
+
+
+async def _if_current(
+    store: GroupReader, group: str, record: _Failure, time: datetime
+) -> GroupFailure | None:
+    partition, position, generation = record.partition, record.position, record.generation
+    mark = await store.read_mark(partition, mark_of_group(group))
+    if position:
+        # A reset, a deletion and a later member's first attempt all move the attempts mark.
+        tried = await store.read_mark(partition, attempts_mark(group))
+        is_unchanged = tried.generation <= generation or attempted_position(tried.position) == position
+        is_current = mark.position < position and is_unchanged
+    else:
+        is_current = mark.generation <= generation
+    if not is_current:
+        return None
+    return GroupFailure(partition, position, record.stream, record.error, time)
