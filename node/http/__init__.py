@@ -40,6 +40,7 @@ Routes::
     retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge
     backups              log records for `allsource backup`
+    groups/              the state and control of consumer groups
     subscriptions/       Server-Sent Events and WebSocket
     cloudevents/         CloudEvents in and out
     openapi/             the API's description of itself

@@ -30,6 +30,7 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.deletions import deletion_routes
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
+from allsource.node.http.groups.routes import Groups
 from allsource.node.http.guards import Hosts, check_founding, check_host, check_origin
 from allsource.node.http.me import me_routes
 from allsource.node.http.negotiation import check_acceptable
@@ -140,6 +141,7 @@ def make_app(
         *streams.routes(),
         *deletion_routes(streams.submit, partitions),
         *subscriptions.routes(),
+        *Groups(service, limits, partitions, admission).routes(),
         *me_routes(callers),
     ]
     routes += retention_routes(service, limits, audit, retention)

@@ -6,10 +6,12 @@ body of any other type, and a body too large for an append.
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
+import msgpack
 import msgspec
 from aiohttp import web
 
@@ -92,6 +94,22 @@ async def read_body(request: web.Request, most: int) -> Body:
     `InvalidRequest` if the body is incomplete."""
     is_msgpack = _is_msgpack(request)
     return Body(await read_bytes(request, most), is_msgpack, request.headers.get("Content-Type", ""))
+
+
+async def read_object(request: web.Request, kind: type[_T], most: int) -> _T:
+    """Like `read_body`, for an object of this type in which no key repeats."""
+    body = await read_body(request, most)
+    found = body.decoded(kind)
+    try:  # msgspec keeps the last value of a repeated key
+        if body.is_msgpack:
+            pairs = msgpack.unpackb(body.data, object_pairs_hook=list)
+        else:
+            pairs = json.loads(rawjson.in_utf8(body.text()), object_pairs_hook=list)
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest("the body is not valid for this route") from error
+    if len(dict(pairs)) != len(pairs):
+        raise InvalidRequest("the body has a key twice")
+    return found
 
 
 _READ_AHEAD = web.RequestKey("body", bytes)

@@ -12,18 +12,16 @@ an empty body, `null` and `[]` are errors.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
-import msgpack
 import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult
-from allsource.node.http import rawjson, schemas
-from allsource.node.http.bodies import read_body, read_bytes
+from allsource.node.http import schemas
+from allsource.node.http.bodies import read_bytes, read_object
 from allsource.node.http.queries import Query, stream_of
 from allsource.node.http.responses import respond
 from allsource.node.http.shapes import Removed
@@ -66,9 +64,6 @@ class Erase(msgspec.Struct, forbid_unknown_fields=True):
     expected_version: _Expected = "any"
 
 
-_Body = TypeVar("_Body", Truncate, Erase)
-
-
 def deletion_routes(submit: Submit, partitions: int) -> list[web.RouteDef]:
     """The three routes."""
 
@@ -83,13 +78,13 @@ def deletion_routes(submit: Submit, partitions: int) -> list[web.RouteDef]:
 
     async def truncate(request: web.Request) -> web.Response:
         query, stream = Query(request, "id"), stream_of(request)
-        body = await _read(request, Truncate)
+        body = await read_object(request, Truncate, BODY_BYTES_MAX)
         command = deletions.truncation(stream, body.before, body.expected_version)
         return await remove(request, command, query)
 
     async def erase(request: web.Request) -> web.Response:
         query, stream = Query(request, "id"), stream_of(request)
-        body = await _read(request, Erase)
+        body = await read_object(request, Erase, BODY_BYTES_MAX)
         versions = None if body.versions is UNSET else body.versions
         return await remove(request, deletions.erasure(stream, versions, body.expected_version), query)
 
@@ -109,18 +104,3 @@ def deletion_routes(submit: Submit, partitions: int) -> list[web.RouteDef]:
         web.post(f"{path}/erase", erase),
         web.delete(path, delete),
     ]
-
-
-async def _read(request: web.Request, kind: type[_Body]) -> _Body:
-    body = await read_body(request, BODY_BYTES_MAX)
-    found = body.decoded(kind)
-    try:  # msgspec keeps the last value of a repeated key
-        if body.is_msgpack:
-            pairs = msgpack.unpackb(body.data, object_pairs_hook=list)
-        else:
-            pairs = json.loads(rawjson.in_utf8(body.text()), object_pairs_hook=list)
-    except (ValueError, RecursionError) as error:
-        raise InvalidRequest("the body is not valid for this route") from error
-    if len(dict(pairs)) != len(pairs):
-        raise InvalidRequest("the body has a key twice")
-    return found

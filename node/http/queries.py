@@ -16,13 +16,14 @@ from allsource.config.schema import Limits
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
+from allsource.storage.model.groups import check_group
 from allsource.storage.model.partition import check_beginning, check_name, check_stream_id, check_tag
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000
 
 _DURATION = re.compile(r"([1-9][0-9]{0,4})(ms|s)?")
-_NAME_SEGMENT = 3  # of ("/", "v1", "streams", STREAM, ...), and of tags
+_NAME_SEGMENT = 3  # of ("/", "v1", "streams", STREAM, ...), and of tags and groups
 _MARK_SEGMENT = 5  # of ("/", "v1", "partitions", PARTITION, "marks", NAME)
 
 
@@ -38,6 +39,13 @@ def tag_in(request: web.Request) -> str:
     tag = _segment(request, _NAME_SEGMENT, "tag")
     check_tag(tag)
     return tag
+
+
+def group_in(request: web.Request) -> str:
+    """The consumer group's name in the path."""
+    name = _segment(request, _NAME_SEGMENT, "group's name")
+    check_group(name)
+    return name
 
 
 def mark_in(request: web.Request) -> str:

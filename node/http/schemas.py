@@ -11,6 +11,7 @@ from typing import Any
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
+from allsource.storage.model.groups import NAME_BYTES_MAX
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
 
 Schema = dict[str, Any]
@@ -19,15 +20,15 @@ _CONTROL = r"\u0000-\u001f\u007f-\u009f"
 _SPACE = r"\u0020\u00a0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 
 
-def _name(not_first: str = "") -> Schema:
-    """A name that does not begin with a character in `not_first`."""
-    inner, last = f"[^{_CONTROL}]", f"[^{_CONTROL}{_SPACE}]"
+def _name(not_first: str = "", never: str = "") -> Schema:
+    """A name that does not begin with a character in `not_first`, and has none in `never`."""
+    inner, last = f"[^{_CONTROL}{never}]", f"[^{_CONTROL}{_SPACE}{never}]"
     return {
         "type": "string",
         "format": "name",
         "minLength": 1,
         "maxLength": STREAM_ID_BYTES_MAX,
-        "pattern": f"^[^{_CONTROL}{_SPACE}{not_first}]({inner}*{last})?$",
+        "pattern": f"^[^{_CONTROL}{_SPACE}{not_first}{never}]({inner}*{last})?$",
     }
 
 
@@ -37,6 +38,7 @@ NAME = _name()
 """A stream that is read, or a mark: at most 128 bytes of UTF-8."""
 OWN_NAME = _name(not_first="$")
 """A stream that callers append to."""
+GROUP: Schema = {**_name(never="/{"), "maxLength": NAME_BYTES_MAX}
 TAG: Schema = {
     "type": "string",
     "format": "tag",

@@ -2,7 +2,7 @@
 
 * `operation`: the types that describe a route.
 * `parameters`: the parameters that routes share.
-* `operations`, `deletions`, `retention`,
+* `operations`, `deletions`, `retention`, `groups`,
   `administration`, `backups`: the table, with one `Operation` per route.
 * `errors`: the error responses.
 * `document`: builds the OpenAPI document for one node's routes and limits.

@@ -16,10 +16,12 @@ from allsource.node.http.bodies import JSON, MSGPACK, body_bytes_max
 from allsource.node.http.callers import PROBES, ROLE_OF
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
+from allsource.node.http.groups.shapes import Skip
 from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS, SCAVENGE
 from allsource.node.http.openapi.backups import BACKUPS
 from allsource.node.http.openapi.deletions import DELETIONS
 from allsource.node.http.openapi.errors import common_error_responses, error_schemas, refusals
+from allsource.node.http.openapi.groups import GROUPS
 from allsource.node.http.openapi.operation import Answer, Operation, Parameter
 from allsource.node.http.openapi.operations import NODE, STREAMS
 from allsource.node.http.openapi.parameters import OWN_STREAM
@@ -34,6 +36,7 @@ OPERATIONS: Mapping[str, Operation] = {
     **STREAMS,
     **DELETIONS,
     **RETENTION,
+    **GROUPS,
     **MEMBERS,
     **CHECKPOINTS,
     **SCAVENGE,
@@ -151,6 +154,8 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
                 "properties": {"marks": {"minItems": 1}, "partition": {"type": "integer"}},
             },
         ]
+    if skip := schemas.get(Skip.__name__):
+        skip["properties"]["partition"]["maximum"] = partitions - 1
     return schemas
 
 

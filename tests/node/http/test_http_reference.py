@@ -189,6 +189,12 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
             elif allowed == "a name":
                 yield from ((route, name, value, True) for value in ("..", "a/b"))
                 yield from ((route, name, value, False) for value in ("", "x" * 129))
+            elif allowed == "a group's name":
+                yield from ((route, name, value, True) for value in ("..", "x" * 64))
+                yield from ((route, name, value, False) for value in ("", "a/b", "{a}", "x" * 65))
+            elif allowed == "PARTITION:POSITION":
+                yield from ((route, name, value, True) for value in ("0:0", "8:120"))
+                yield from ((route, name, value, False) for value in ("", "8", "8:-1", "8:120:1"))
             elif allowed == "a prefix":
                 yield from ((route, name, value, True) for value in ("", "order ", "x" * 128))
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))

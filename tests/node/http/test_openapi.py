@@ -23,6 +23,7 @@ from allsource.node.http.openapi.operation import Operation
 from allsource.node.http.queries import milliseconds
 from allsource.node.http.schemas import TIMEOUT
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.groups import CREATED
 from tests.node.http.test_http_reference import http_app
 from tests.node.test_daemon import Nodes, settings_in
 from tests.toy_service import ToyService
@@ -178,6 +179,9 @@ async def test_the_examples_match_real_responses(node: str) -> None:
             if operation.is_signed or any(isinstance(one.shape, str) for one in operation.answers.values()):
                 continue
             method, _, path = route.partition(" ")
+            if path == "/v1/groups":  # as the group's first member would
+                created = {"events": [{"type": CREATED, "data": None}]}
+                assert (await http.post("/v1/streams/%24group%2Fbilling/events", json=created)).status == 201
             answer = await http.request(method, url_of(route, operation), json=operation.example)
             status, body = answer.status, await answer.json()
             assert status in operation.answers, (route, body)

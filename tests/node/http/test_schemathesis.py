@@ -40,7 +40,7 @@ UNTOLD = re.compile(
     "|an append (can move each mark only|names each stream) once"
     "|is in partition"
     "|expected_tag requires that all streams of the append have the same {tag}"
-    "|has at most (128|255) bytes"
+    "|has at most (64|128|255) bytes"
     "|'expected_version' in the URL is for CloudEvents"
     "|'id' needs - in the path|a URL's path cannot carry"
     "|which ends at version|is a system stream, whose events"
@@ -49,7 +49,7 @@ UNTOLD = re.compile(
     r"|policies\[\d+\]: (the policy for|prefix|max_(age|bytes) must be a positive number with a unit)"
     r"|got `float` - at `\$\.policies"
     # For JSON Schema, 1.0 is an integer.
-    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|versions)"
+    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|versions|partition|position)"
 )
 """Reasons for rejecting a request that the schemas allow."""
 ANYTHING = re.compile("")
