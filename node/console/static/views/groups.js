@@ -1,3 +1,6 @@
-import { page } from "../lib/ui.js";
+/** The consumer groups: their list, and each group's page. */
 
-export const routes = { "/groups": (root) => root.append(page("Groups")) };
+import { renderGroup } from "./groups/group.js";
+import { renderList } from "./groups/list.js";
+
+export const routes = { "/groups": renderList, "/group": renderGroup };

@@ -1,0 +1,190 @@
+"""The consumer groups in the browser, with real consumers whose handlers fail on some events."""
+
+import asyncio
+import re
+from contextlib import AsyncExitStack, contextmanager, suppress
+from urllib.parse import urlencode
+
+import pytest
+from playwright.sync_api import expect
+
+from allsource.client import Backoff, Client, HandlerFailed
+from integration.harness import CLIENT_SECRET, PATIENCE_S
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+class Worker:
+    """The handler of a group. It fails on the events whose data is in `broken`."""
+
+    def __init__(self, broken):
+        self.broken, self.handled = set(broken), []
+
+    async def handle(self, event, context):
+        if event.json() in self.broken:
+            raise ValueError(f"{MARKUP} is \u202enot valid")
+        self.handled.append(event.json())
+
+
+@contextmanager
+def working(nodes, group, prefix, broken=(), poison="park"):
+    """Run a member of the group, which follows the streams with this prefix."""
+    worker, stack = Worker(broken), AsyncExitStack()
+
+    async def start():
+        addresses = [f"{node.host}:{node.port}" for node in nodes.process.settings.nodes]
+        client = await stack.enter_async_context(
+            Client(addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S)
+        )
+        consumer = client.consumer(group, prefix=prefix, retry=Backoff(1), poison=poison)(worker.handle)
+        running = asyncio.create_task(consumer.run())
+
+        @stack.push_async_callback
+        async def stop():
+            consumer.stop()
+            with suppress(HandlerFailed):
+                await running
+            await client.group(group).delete()
+
+        async with asyncio.timeout(PATIENCE_S):
+            while not running.done() and not consumer.partitions:  # noqa: ASYNC110 (nothing signals it)
+                await asyncio.sleep(0.02)
+
+    try:
+        nodes.run(start())
+        yield worker
+    finally:
+        nodes.run(stack.aclose())
+
+
+def append(nodes, stream, *values):
+    return nodes.append(stream, *({"type": "<b>Paid</b>", "data": value} for value in values))
+
+
+def route(group):
+    return f"/group?{urlencode({'id': group})}"
+
+
+def fact(page, label):
+    return page.get_by_role("term").filter(has_text=label).locator("+ dd")
+
+
+def test_parked_events_are_shown_paged_and_replayed(page, cluster):
+    group = f"{MARKUP} & ?#%"
+    append(cluster, "parks-<i>", *range(22))
+    append(cluster, "parks-other", 100)
+    with working(cluster, group, "parks-", broken={0, 100}) as worker:
+        page.goto(cluster.url("/groups"))
+        row = page.get_by_role("row").filter(has_text=group)
+        expect(row).to_contain_text("Running")
+        row.get_by_role("link", name=group).click()
+        expect(page.get_by_role("heading", level=1)).to_have_text(group)
+        expect(fact(page, "Parked")).to_have_text("23")
+        expect(page.get_by_role("region", name="Members")).to_contain_text("32 partitions")
+
+        parked = page.get_by_role("region", name="Parked events")
+        expect(parked.get_by_role("link")).to_have_count(20)
+        expect(parked).to_contain_text(f"{MARKUP} is ")
+        expect(parked).to_contain_text("<b>Paid</b>")
+        assert "\u202e" not in parked.inner_text()
+        assert page.get_by_role("main").locator("img").count() == 0
+        parked.get_by_role("button", name="Next page").click()
+        expect(parked.get_by_role("link")).to_have_count(3)
+        parked.get_by_role("button", name="First page").click()
+
+        worker.broken.clear()
+        parked.get_by_role("button", name="Replay stream parks-<i>").click()
+        page.get_by_role("dialog").get_by_role("button", name="Replay", exact=True).click()
+        expect(fact(page, "Parked")).to_have_text("1")
+        assert worker.handled == list(range(22))
+
+        parked.get_by_role("link", name="parks-other #1").click()
+        expect(page.get_by_role("heading", level=1)).to_contain_text("parks-other")
+        page.go_back()
+        page.get_by_role("button", name="Replay all").click()
+        page.get_by_role("dialog").get_by_role("button", name="Replay", exact=True).click()
+        expect(parked).to_contain_text("No parked events")
+        assert worker.handled[22:] == [100]
+
+
+def test_the_lag_of_a_paused_group_is_charted_across_navigation(page, cluster):
+    with working(cluster, "pauses", "pauses-") as worker:
+        page.goto(cluster.url(route("pauses")))
+        page.get_by_role("button", name="Pause").click()
+        expect(fact(page, "Status")).to_have_text("Paused")
+        expect(fact(page, "Members")).to_have_text("0")
+        chart = page.get_by_role("slider", name="Lag over time")
+        chart.press("Home")
+        oldest = chart.get_attribute("aria-valuenow")
+
+        partition = append(cluster, "pauses-1", *range(900))["partition"]
+        expect(page.get_by_role("region", name="Lag by partition")).to_contain_text(
+            f"in partition {partition}"
+        )
+        page.get_by_role("link", name="All consumer groups").click()
+        page.get_by_role("link", name="pauses").click()
+        chart.press("Home")
+        expect(chart).to_have_attribute("aria-valuenow", oldest)
+        assert worker.handled == []
+
+        page.get_by_role("button", name="Resume").click()
+        expect(fact(page, "Lag")).to_have_text("0")
+        assert len(worker.handled) == 900
+
+
+def test_the_event_that_stopped_a_worker_is_skipped_after_a_confirmation(page, cluster):
+    place = append(cluster, "stops-1", 0, 1, 2)
+    with working(cluster, "stops", "stops-", broken={1}, poison="stop"):
+        page.goto(cluster.url("/groups?prefix=stop"))
+        expect(page.get_by_role("row").filter(has_text="stops")).to_contain_text(MARKUP)
+        page.get_by_role("link", name="stops").click()
+        skip, dialog = page.get_by_role("button", name="Skip this event"), page.get_by_role("dialog")
+        skip.click()
+        expect(dialog.get_by_label("position")).to_have_value(str(place["first_position"] + 1))
+        expect(dialog).to_contain_text("never handle")
+        page.keyboard.press("Enter")  # Cancel has the focus
+        expect(dialog).to_have_count(0)
+        assert cluster.call("GET", "/v1/groups/stops")[1]["failures"]
+
+        skip.click()
+        dialog.get_by_role("button", name="Skip", exact=True).click()
+        expect(skip).to_have_count(0)
+        progress = cluster.call("GET", "/v1/groups/stops")[1]["partitions"][place["partition"]]
+        assert progress["position"] == place["first_position"] + 1
+
+
+def test_an_unknown_group_is_not_shown_as_an_idle_one(page, cluster, allowed_errors):
+    allowed_errors.append("status of 404")
+    page.goto(cluster.url(route("..")))
+    expect(page.get_by_text("No such group")).to_be_visible()
+    expect(page.get_by_role("button", name="Pause")).to_have_count(0)
+
+
+def test_a_user_with_narrow_grants_gets_its_own_group(page, secured, sign_in, allowed_errors):
+    sign_in(secured.add_user("biller", {"roles": ["consume"], "groups": ["narrow-billing"]}), "/groups")
+    expect(page.get_by_text("@client.consumer")).to_be_visible()
+    append(secured, "narrow-1", 0)
+    with (
+        working(secured, "narrow-billing", "narrow-", broken={0}),
+        working(secured, "narrow-other", "narrow-"),
+    ):
+        expect(page.get_by_role("table").get_by_role("link")).to_have_text(["narrow-billing"])
+        page.get_by_role("link", name="narrow-billing").click()
+        parked = page.get_by_role("region", name="Parked events")
+        expect(parked).to_contain_text("narrow-1 #1")
+        expect(parked.get_by_role("link")).to_have_count(0)  # the user may not read the stream
+        page.get_by_role("button", name="Pause").click()
+        expect(fact(page, "Status")).to_have_text("Paused")
+
+        allowed_errors.append("status of 403")
+        page.goto(secured.url(route("narrow-other")))
+        expect(page.get_by_role("alert")).to_contain_text("access_denied")
+
+
+@pytest.mark.parametrize(("role", "text"), [("ops", "Read only"), ("read", "no access")])
+def test_a_user_without_consume_gets_no_controls(page, secured, sign_in, role, text):
+    token = secured.add_user(f"groups-{role}", {"roles": [role]})
+    with working(secured, "watched", "watched-"):
+        sign_in(token, route("watched") if role == "ops" else "/groups")
+        expect(page.get_by_text(text)).to_be_visible()
+        expect(page.get_by_role("button", name=re.compile("Pause|Replay|Skip"))).to_have_count(0)

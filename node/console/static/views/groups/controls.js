@@ -1,0 +1,102 @@
+/** Pause, resume, replay and skip. A replay repeats work and a skip loses it, so both ask first. */
+
+import { send } from "../../lib/api.js";
+import { h, name } from "../../lib/dom.js";
+import { count, plural } from "../../lib/format.js";
+import { can } from "../../lib/session.js";
+import { button, dialog, empty, errorBox, field, toast, update } from "../../lib/ui.js";
+
+/** The controls of the group `id`. `onChange` is called after each request. Call `setGroup` with each new state. */
+export function controlsOf(id, onChange) {
+  const isAllowed = can("consume", id);
+  let group = null;
+
+  const post = (action, body) => send("POST", `/v1/groups/-/${action}`, { query: { id }, body }).finally(onChange);
+  const ifIdle = () => ({ paused: " when the group is resumed", stopped: " when a worker starts" })[group.status] ?? "";
+
+  async function setPaused(isPaused) {
+    await post(isPaused ? "pause" : "resume");
+    toast(isPaused ? "The group is paused." : "The group is resumed.");
+  }
+
+  /** Replay the parked events of one stream, or of all. */
+  function replay(stream) {
+    const which = stream == null ? plural(group.parked, "parked event") : ["the parked events of ", name(stream)];
+    const body = [
+      h("p", null, "The handler gets ", which, ` again${ifIdle()}, in the order of each stream.`),
+      h("p", null, "Whatever it did before it failed may happen twice. An event that fails again stays parked."),
+    ];
+    confirm("Replay parked events", body, { action: "Replay", kind: "primary" }, async () => {
+      const { events } = await post("replay", { stream });
+      toast(events ? `${plural(events, "event")} will be replayed${ifIdle()}.` : "Nothing is parked.");
+    });
+  }
+
+  /** Skip to a position. By default the dialog proposes one position of the partition with the highest lag. */
+  function skip(partition, position) {
+    const { partitions } = group;
+    const lagging = partitions.filter((one) => one.lag > 0 || one.partition === partition);
+    partition ??= lagging.reduce((most, one) => (one.lag > most.lag ? one : most)).partition;
+    const select = h("select", { value: partition, onchange: () => choose() },
+      lagging.map((one) => h("option", { value: one.partition }, `${one.partition} (lag ${count(one.lag)})`)));
+    const input = h("input", { type: "number", required: true, step: 1, oninput: explain });
+    const effect = h("p", { "aria-live": "polite" });
+
+    function choose(last) {
+      const { position: handled, newest } = partitions[select.value];
+      Object.assign(input, { min: handled + 1, max: newest, value: last ?? handled + 1 });
+      explain();
+    }
+
+    function explain() {
+      const [first, last] = [Number(input.min), input.valueAsNumber];
+      const span = first === last ? `position ${count(last)}` : `positions ${count(first)} to ${count(last)}`;
+      update(effect, input.validity.valid
+        ? ["The group will ", h("strong", null, `never handle ${plural(last - first + 1, "event")}`), `: ${span} of partition ${select.value}, in any stream.`]
+        : `Enter a position from ${count(first)} to ${count(Number(input.max))}.`);
+    }
+
+    choose(position);
+    const body = [h("div", { class: "toolbar" }, field("Partition", select), field("Up to and including position", input)), effect];
+    confirm("Skip events", body, { action: "Skip", kind: "danger" }, async () => {
+      const { skipped } = await post("skip", { partition: Number(select.value), position: input.valueAsNumber });
+      toast(skipped ? `Skipped ${plural(skipped, "event")}.` : "The group was already past that position.");
+    });
+  }
+
+  /** Each control with its explanation. */
+  function panel() {
+    if (!isAllowed) return empty("Read only", ["Changing this group needs the role ", h("code", null, "consume"), " on it."]);
+    return h("div", { class: "group-controls" },
+      group.status === "paused"
+        ? [button("Resume", () => setPaused(false), { kind: "primary" }), h("p", null, "The workers continue where they stopped.")]
+        : [button("Pause", () => setPaused(true)), h("p", null, "The workers finish their current events and wait. Nothing is lost.")],
+      button("Replay all…", () => replay(), { disabled: !group.parked }),
+      h("p", null, "The handler gets the parked events again. Fix the cause first."),
+      button("Skip…", () => skip(), { disabled: !group.lag }),
+      h("p", null, "The group moves past events of one partition and never handles them."));
+  }
+
+  return { isAllowed, replay, skip, panel, setGroup: (latest) => (group = latest) };
+}
+
+/** A dialog that calls `act` on confirmation. If the request fails, it stays open and shows the error. */
+function confirm(title, body, { action, kind }, act) {
+  const problem = h("div");
+  const submit = button(action, null, { kind, type: "submit" });
+  async function onsubmit(event) {
+    event.preventDefault();
+    submit.disabled = true;
+    try {
+      await act();
+      element.close();
+    } catch (error) {
+      if (error.name !== "ApiError") throw error;
+      update(problem, errorBox(error));
+      submit.disabled = false;
+    }
+  }
+  const cancel = button("Cancel", () => element.close(), { autofocus: true });
+  const element = dialog(title,
+    h("form", { class: "stack", onsubmit }, body, problem, h("div", { class: "actions end" }, cancel, submit)));
+}
