@@ -61,13 +61,13 @@ def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, 
     total = len(leaders(cluster))
 
     cluster.kill("n1")
-    expect(health(page)).to_contain_text(f"n1 is down, and all {total} partitions accept writes")
+    expect(health(page)).to_contain_text(f"n1 is down, but all {total} partitions accept writes")
     expect(page.get_by_role("status", name="Connection")).to_contain_text("n1")
     expect(partitions(page, "Led by n1")).to_have_count(0)
     expect(partitions(page, re.compile("Led by n[23]")).filter(has_text="2 of 3")).to_have_count(total)
     expect(page.get_by_role("link", name="n1 was lost")).to_be_visible()
     page.get_by_role("region", name="Warnings").get_by_role("button", name="Copy").first.click()
-    assert page.evaluate("navigator.clipboard.readText()") == "allsource node FILE --id n1"
+    assert page.evaluate("navigator.clipboard.readText()") == "allsource node --id n1"
 
     cluster.kill("n2")
     expect(health(page)).to_contain_text("No partition accepts writes")

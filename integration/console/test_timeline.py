@@ -1,6 +1,7 @@
 """The failover timeline: real kills while the page is open, and the rules for histories and incidents."""
 
 import re
+from itertools import pairwise
 
 from playwright.sync_api import expect
 
@@ -13,6 +14,17 @@ def leaders(cluster, node):
     return [one["owner"] for one in cluster.call("GET", "/v1/cluster", node=node)[1]["partitions"]]
 
 
+def successors(cluster, node, partitions):
+    """Who led these partitions first after the node's last leadership, before any rebalancing."""
+    activity, found = cluster.call("GET", "/v1/cluster/activity")[1], {}
+    for partition in partitions:
+        changes = [one["leader"] for one in activity["changes"] if one.get("partition") == partition]
+        for before, after in pairwise(filter(None, [activity["initial"]["leaders"][partition], *changes])):
+            if before == node:
+                found[partition] = after
+    return found
+
+
 def kill_and_see(page, cluster, node):
     """Kill a node, and return the link of its incident and the partitions that it led."""
     led = [partition for partition, leader in enumerate(leaders(cluster, node)) if leader == node]
@@ -21,14 +33,14 @@ def kill_and_see(page, cluster, node):
     cluster.kill(node)
     expect(state).to_have_class(re.compile(r"\bdown\b"))
     lost = incidents(page, f"{node} was lost").first
-    expect(lost).to_have_text(re.compile(rf"{len(led)} partitions had new leaders after [\d.]+ m?s\.$"))
+    expect(lost).to_have_text(re.compile(rf"{len(led)} partitions had new leaders after [\d.]+ m?s\."))
     return lost, led
 
 
 def test_a_kill_appears_live_and_its_incident_zooms_the_chart(page, cluster):
     page.goto(cluster.url("/timeline?range=60"))
     lost, led = kill_and_see(page, cluster, "n3")
-    pause = re.search(r"after (.*)\.$", lost.text_content())[1]
+    pause = re.search(r"after ([\d.]+ m?s)", lost.text_content())[1]
     expect(page.get_by_role("img", name="leader of each partition")).to_contain_text(pause)
     assert page.locator(f"[data-partition='{led[0]}'] .outage rect").last.bounding_box()["width"] >= 2
 
@@ -36,11 +48,10 @@ def test_a_kill_appears_live_and_its_incident_zooms_the_chart(page, cluster):
     page.keyboard.press("Enter")
     expect(page).to_have_url(re.compile(r"#/timeline\?from=\d+&to=\d+$"))
     page.reload()
-    rows = page.get_by_role("region", name="Leader changes").get_by_role("row").filter(has_text="n3")
-    expect(rows).to_have_count(len(led))
-    shown = {int(cells[0]): cells[2:4] for cells in (text.split("\t") for text in rows.all_inner_texts())}
-    now = leaders(cluster, "n1")
-    assert shown == {partition: ["n3", now[partition]] for partition in led}
+    rows = page.get_by_role("region", name="Leader changes").get_by_role("row")
+    expect(rows.first).to_be_visible()
+    cells = [text.split("\t") for text in rows.all_inner_texts()]
+    assert {int(row[0]): row[3] for row in cells if row[2] == "n3"} == successors(cluster, "n3", led)
 
     def length():
         start, end = map(int, re.search(r"from=(\d+)&to=(\d+)", page.url).groups())
@@ -66,12 +77,12 @@ def test_the_loss_of_the_pages_own_node_is_shown_and_outlives_its_restart(page, 
         expect(page.locator(f"[data-partition='{partition}'] .led text").last).to_have_text(
             re.compile("n[23]")
         )
-    sentence = lost.text_content()
+    sentence = re.match(r".*? after [\d.]+ m?s", lost.text_content())[0]
 
     cluster.restore()
     expect(connection).to_be_empty()
-    expect(page.get_by_text("as n1 reports")).to_be_visible()
-    expect(lost).to_have_text(sentence)
+    expect(page.get_by_text("reported by n1")).to_be_visible()
+    expect(lost).to_contain_text(sentence)
     expect(incidents(page, "n1 was back").first).to_be_visible()
 
     page.reload()  # n1 itself knows nothing of its loss
@@ -114,6 +125,11 @@ HISTORIES = {
     # the responses, and the incidents from old to new: kind, node, partitions, longest pause, whether open
     "a kill and a return": ([report(*KILL, *RETURN)], [LOSS, BACK]),
     "in two responses": ([report(*KILL[:3], now=1010), report(*KILL[3:], complete=False)], [LOSS]),
+    "a rebalancing belongs to its loss": ([report(*KILL, (1300, 0, None), (1308, 0, "n3"))], [LOSS]),
+    "a node takes its share once": (
+        [report(*KILL, *RETURN, (30_000, 2, None), (30_002, 2, "n1"))],
+        [LOSS, BACK, ["election", None, [2], 2, False]],
+    ),
     "a harmless suspicion": ([report((1000, "n1", "suspect"), (1100, "n1", "up"))], []),
     "a graceful stop": (
         [report((1000, 2, None), (1005, 2, "n3"), (1200, "n2", "down"))],
@@ -138,6 +154,10 @@ HISTORIES = {
     ),
     "a removal": ([report((1000, "n2", "removed"))], [["removal", "n2", [], 0, False]]),
     "two nodes report the same kill": ([report(*KILL, now=5000), report(*KILL, node="n2")], [LOSS]),
+    "a past incident keeps its figures": (
+        [report(*KILL, now=50_000), report(*KILL[:4], (1099, 1, "n3"), node="n2")],
+        [LOSS],
+    ),
     "a restarted node knows less": (
         [
             report(*KILL, *RETURN, now=10_000),

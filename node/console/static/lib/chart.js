@@ -2,7 +2,7 @@
  * A line chart over time. The legend is also the readout: it shows the newest values, or those under the
  * pointer or at the position chosen with the arrow keys.
  *
- * The lines are an SVG that stretches, and the labels are HTML, so the chart fits any width without measuring.
+ * The lines are an SVG that stretches, and the labels are HTML, so the chart follows its width without a redraw.
  *
  * @typedef {{name: string, color: string, points: [number, number|null][]}} Series
  *   Points are [Unix time in ms, value] in time order. A null value is unknown, and leaves a gap.
@@ -12,6 +12,7 @@ import { clock, percent, timeTicks, valueTicks } from "./axes.js";
 import { h, name, svg } from "./dom.js";
 
 const SIZE = 1000;
+const TICK_PX = 72;
 const SPAN_MIN_MS = 60_000;
 /** Lines differ in more than their colour. */
 const DASHES = ["none", "6 3", "2 3", "9 3 2 3"];
@@ -63,7 +64,9 @@ export function lineChart({ label, format = String, base = 1000, minStep = 0 }) 
       ...ticks.map((tick) => h("span", { style: { bottom: percent(tick, 0, shown.top) } }, format(tick))),
     );
     timeAxis.replaceChildren(
-      ...timeTicks(from, to, 4).map((tick) => h("span", { style: { left: percent(tick.time, from, to) } }, tick.label)),
+      ...timeTicks(from, to, Math.max(2.5, plot.clientWidth / TICK_PX))
+        .filter((tick) => (to - tick.time) / (to - from) > 0.05)
+        .map((tick) => h("span", { style: { left: percent(tick.time, from, to) } }, tick.label)),
     );
     read();
   }

@@ -1,8 +1,8 @@
 /**
  * The cluster's recent history, merged from responses of GET /v1/cluster/activity. Pure.
  *
- * The responses may come from different nodes. A complete response replaces the time that it covers and
- * leaves what is older, so the history survives the loss and the restart of the node that reported it.
+ * The responses may come from different nodes. A new node's account replaces only the last seconds of the old
+ * one, so the history survives the loss and the restart of a node, and the figures of past incidents stay put.
  *
  * @typedef {{time: number, value: string|null|undefined, term?: number}[]} Track
  *   Each value holds until the next step. It is undefined where it is unknown; a leader is null where there is none.
@@ -21,7 +21,7 @@
 
 /** An open page keeps more than the 15 minutes that a node keeps. */
 export const KEPT_MS = 3600_000;
-/** How long after its return a node may still not know all leaders. */
+/** How long a node may take to notice a failure, or to learn all leaders after its return. */
 const SETTLING_MS = 5000;
 
 /**
@@ -32,7 +32,8 @@ export function merged(history, response) {
   const { complete, now_ms: now } = response;
   let { leaders, nodes } = withChanges(complete ? initialTracks(response) : history, response.changes);
   if (complete && history) {
-    const cut = Math.max(response.since_ms, Math.min(history.now, reliableFrom(history, response.node)));
+    const end = Math.min(history.now, now); // the clock may have stepped back
+    const cut = Math.max(response.since_ms, end - SETTLING_MS, Math.min(end, reliableFrom(history, response.node)));
     const join = (old = [], fresh = []) => joined(old, history.now, fresh, cut);
     const ids = new Set([...history.nodes.keys(), ...nodes.keys()]);
     leaders = leaders.map((track, partition) => join(history.leaders[partition], track));

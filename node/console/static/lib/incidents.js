@@ -15,6 +15,7 @@
  * @property {"loss"|"stop"|"return"|"removal"|"election"} kind
  * @property {string|null} node
  * @property {Outage[]} outages
+ * @property {Outage[]} related The planned transfers of leadership just before and after a loss.
  * @property {number} pause The longest of the outages.
  * @property {boolean} isOpen Whether a partition still has no leader.
  * @property {string} cause The first sentence.
@@ -44,31 +45,34 @@ export function outagesOf({ leaders, now }) {
   return leaders.flatMap(ofTrack).sort((a, b) => a.start - b.start);
 }
 
-/** @returns {Incident[]} The newest first. Each outage belongs to exactly one. */
+/** @returns {Incident[]} The newest first. Each outage is among the `outages` or the `related` of exactly one. */
 export function incidentsOf(history) {
   const absences = [...history.nodes].flatMap(([node, track]) => absencesOf(node, track)).sort((a, b) => a.start - b.start);
-  const losses = absences.filter((one) => one.wasUp).map((one) => ({ ...one, outages: [] }));
-  const claim = (outages, findOwner) =>
-    outages.filter((outage) => {
+  const losses = absences.filter((one) => one.wasUp).map((one) => ({ ...one, outages: [], handedOver: [], rebalanced: [] }));
+  let rest = outagesOf(history);
+  const assign = (list, findOwner) => {
+    rest = rest.filter((outage) => {
       const owner = findOwner(outage);
-      owner?.outages.push(outage);
+      owner?.[list].push(outage);
       return !owner;
     });
+  };
 
-  let rest = claim(outagesOf(history), (outage) =>
+  assign("outages", (outage) =>
     losses.find((loss) => lostLeader(loss, outage)) ?? losses.findLast((loss) => lostQuorum(loss, outage)));
-  const stops = losses.filter((loss) => loss.isDown && !loss.outages.length);
-  rest = claim(rest, (outage) => stops.find((stop) => handedOver(stop, outage)));
   // A node that was only suspected for a moment, without consequences, is no incident.
   const noticed = losses.filter((loss) => loss.isDown || loss.outages.length);
   const returns = [...noticed, ...absences.filter((one) => !one.wasUp && one.isDown)]
     .filter((one) => one.next === "up")
     .map((one) => ({ ...one, outages: [] }))
     .sort((a, b) => a.end - b.end);
-  rest = claim(rest, (outage) => returns.findLast((back) => tookOver(back, outage)));
+  const leaderless = noticed.filter((loss) => !loss.outages.some((outage) => outage.before === loss.node));
+  assign("handedOver", (outage) => leaderless.find((loss) => handedOver(loss, outage)));
+  assign("rebalanced", (outage) => noticed.findLast((loss) => rebalanced(loss, outage)));
+  assign("outages", (outage) => returns.findLast((back) => tookOver(back, outage)));
 
   return [
-    ...noticed.map((loss) => (stops.includes(loss) && loss.outages.length ? stopIncident(loss) : lossIncident(loss))),
+    ...noticed.map(lossIncident),
     ...returns.map(returnIncident),
     ...[...history.nodes].flatMap(([node, track]) => removalIncidents(node, track)),
     ...bursts(rest).map(electionIncident),
@@ -109,12 +113,20 @@ function lostQuorum(loss, { start, end, isOpen }) {
   return followed && (isOpen || end >= loss.end || end - start > TOGETHER_MS);
 }
 
-function handedOver(stop, { before, end }) {
-  return before === stop.node && end <= stop.start && end > stop.start - RELATED_MS;
+function handedOver(loss, { before, end }) {
+  return before === loss.node && end <= loss.start && end > loss.start - RELATED_MS;
 }
 
+/** The first survivor that can win an election does, and then passes a share of the partitions on. */
+function rebalanced(loss, { partition, start, after }) {
+  const follows = (one) => one.partition === partition && start >= one.end && start < one.end + RELATED_MS;
+  return Boolean(after) && after !== loss.node && loss.outages.some(follows);
+}
+
+/** After its share, which arrives in one burst, a node takes over partitions only for other reasons. */
 function tookOver(back, { after, end }) {
-  return after === back.node && end >= back.end && end < back.end + CATCH_UP_MS;
+  const until = back.outages.length ? back.outages.at(-1).end + RELATED_MS : back.end + CATCH_UP_MS;
+  return after === back.node && end >= back.end && end < until;
 }
 
 /** Outages in the order of their starts, split where nothing happened for a while. */
@@ -127,13 +139,16 @@ function bursts(outages) {
   return found;
 }
 
-function lossIncident({ node, start, isDown, outages }) {
-  const cause = isDown ? `${node} was lost.` : `${node} did not respond for a moment.`;
-  return incident("loss", start, node, outages, cause, recovery(outages) || "No partition changed its leader.");
-}
-
-function stopIncident({ node, start, outages }) {
-  return incident("stop", start, node, outages, `${node} stopped.`, `It first handed over ${transferred(outages)}.`);
+function lossIncident({ node, start, isDown, outages, handedOver: given, rebalanced: moved }) {
+  const effect = [
+    given.length && `It first handed over ${transferred(given)}.`,
+    recovery(outages),
+    moved.length && `Rebalancing then moved ${transferred(moved)}.`,
+  ].filter(Boolean).join(" ");
+  if (given.length && !outages.length) return incident("stop", start, node, given, `${node} stopped.`, effect);
+  const cause = `${node} ${given.length ? "stopped" : isDown ? "was lost" : "did not respond for a moment"}.`;
+  const found = incident("loss", start, node, outages, cause, effect || "No partition changed its leader.");
+  return { ...found, related: [...given, ...moved] };
 }
 
 function returnIncident({ node, start, end, wasUp, outages }) {
@@ -149,12 +164,13 @@ function removalIncidents(node, track) {
 
 function electionIncident(outages) {
   const leaders = [...new Set(outages.map((one) => one.after).filter(Boolean))].sort();
-  const cause = leaders.length ? `${listed(leaders)} won ${plural(outages.filter((one) => one.after).length, "election")}.` : "Writes stopped.";
+  const cause = leaders.length ? `Leadership went to ${listed(leaders)}.` : "Writes stopped.";
   return incident("election", outages[0].start, null, outages, cause, recovery(outages));
 }
 
 function incident(kind, time, node, outages, cause, effect) {
-  return { kind, time, node, outages, pause: longest(outages), isOpen: outages.some((one) => one.isOpen), cause, effect };
+  const isOpen = outages.some((one) => one.isOpen);
+  return { kind, time, node, outages, related: [], pause: longest(outages), isOpen, cause, effect };
 }
 
 function recovery(outages) {
@@ -173,7 +189,7 @@ function recovery(outages) {
 }
 
 function transferred(outages) {
-  return `${plural(partitionCount(outages), "partition")}; the longest pause in writes was ${pauseText(longest(outages))}`;
+  return `${plural(partitionCount(outages), "partition")} (longest pause: ${pauseText(longest(outages))})`;
 }
 
 /** The length of an outage. Times are whole milliseconds, so 0 is a short pause rather than none. */

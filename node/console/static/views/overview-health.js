@@ -1,6 +1,7 @@
 /**
  * Decides what the overview says about a cluster: its health, and the warnings with what to do. Pure.
  *
+ * The commands name no config file, and so use $ALLSOURCE_CONFIG or ./allsource.yaml.
  * `cluster` is the response of GET /v1/cluster, and `lag` is that field of GET /v1/cluster/activity.
  *
  * @typedef {object} Warning
@@ -47,10 +48,11 @@ export function partitionsOf(cluster, lag = []) {
   });
 }
 
-/** The entries that a node's working replicas lack, over all partitions. */
+/** The entries that a node's working replicas lack, over all partitions; null if that is unknown. */
 export function lagOf(node, partitions) {
   const replicas = partitions.flatMap((one) => one.replicas).filter((one) => one.node === node && one.state === "up");
-  return replicas.reduce((sum, one) => sum + (one.lag ?? 0), 0);
+  const known = replicas.filter((one) => one.lag !== null);
+  return known.length ? known.reduce((sum, one) => sum + one.lag, 0) : null;
 }
 
 /** @returns {Warning[]} Worst first. */
@@ -74,11 +76,11 @@ export function healthOf(cluster, partitions, warnings) {
         ? "No partition accepts writes"
         : `${count(stopped)} of ${count(partitions.length)} partitions ${stopped === 1 ? "accepts" : "accept"} no writes`;
     const down = cluster.nodes.filter((node) => node.state === "down").map((node) => node.id);
-    return { level: "bad", sentence: `${which}${down.length ? `, and ${are(down)} down` : ""}.`, margin: "" };
+    return { level: "bad", sentence: `${which}${down.length ? `: ${are(down)} down` : ""}.`, margin: "" };
   }
   const margin = marginOf(cluster, partitions);
   const down = cluster.nodes.filter(isLost).map((node) => node.id);
-  if (down.length) return { level: "warn", sentence: `${are(down)} down, and ${all} writes.`, margin };
+  if (down.length) return { level: "warn", sentence: `${are(down)} down, but ${all} writes.`, margin };
   const problems = warnings.filter((one) => one.level !== "info").length;
   if (problems) {
     const sentence = `${capitalized(all)} writes, but ${plural(problems, "warning")} ${problems === 1 ? "needs" : "need"} attention.`;
@@ -109,7 +111,7 @@ function leaderless(cluster, partitions) {
           text:
             "If a majority is lost with its disks, restore a backup. The last resort, on a stopped node, " +
             "can lose acknowledged events:",
-          command: `allsource unsafe-recover FILE --id ${quoted(cluster.node)}`,
+          command: `allsource unsafe-recover --id ${quoted(cluster.node)}`,
         },
       ],
     },
@@ -143,19 +145,20 @@ function fullDisks(cluster, partitions) {
   };
 }
 
-function absentNodes(cluster) {
+function absentNodes(cluster, partitions) {
+  const canReplace = partitions.every((one) => one.hasQuorum);
   return cluster.nodes
     .filter((node) => node.state === "down")
     .map((node) => {
       const id = quoted(node.id);
-      const start = `allsource node FILE --id ${id}`;
+      const start = `allsource node --id ${id}`;
       if (!isLost(node)) {
         return { level: "info", title: `${node.id} has not joined yet`, steps: [{ text: "Start it:", command: start }] };
       }
       const steps = [
-        { text: "Start it with its config file. It catches up by itself.", command: start },
-        { text: "If its disk is lost, let an empty one take its place:", command: `allsource cluster replace ${id}` },
-      ];
+        { text: "Start it again, and it catches up by itself:", command: start },
+        canReplace && { text: "If its disk is lost, let an empty one take its place:", command: `allsource cluster replace ${id}` },
+      ].filter(Boolean);
       return { level: "warn", title: `${node.id} is down`, steps };
     });
 }

@@ -28,7 +28,7 @@ const line = (name, color, points) => ({ name, color: `var(--${color})`, points 
 const CHARTS = [
   {
     title: "Appends",
-    hint: "Per second, all nodes together",
+    hint: "Per second, including moves of marks",
     format: count,
     series: (history) => [
       line("appends", "accent", total(history, "appends_per_s")),
@@ -37,7 +37,7 @@ const CHARTS = [
   },
   {
     title: "Reads",
-    hint: "Per second, all nodes together",
+    hint: "Per second, without subscriptions",
     format: count,
     series: (history) => [line("reads", "accent", total(history, "reads_per_s"))],
   },
@@ -114,8 +114,8 @@ function healthSummary({ level, sentence, margin }) {
 
 function incidentLink(incident) {
   return incident && [
-    h("p", { class: "hint" }, `Last failover, at ${time(incident.time)}`),
-    h("a", { href: href("/timeline", closeUp(incident)) }, `${incident.cause} ${incident.effect}`),
+    h("p", { class: "hint" }, `Last incident, at ${time(incident.time)}`),
+    h("a", { href: href("/timeline", closeUp(incident)) }, `${incident.cause} ${incident.effect.split(/(?<=\.) /, 1)}`),
   ];
 }
 
@@ -181,7 +181,7 @@ function nodeTable(status, partitions, history) {
             count(figures.appends_per_s),
             count(figures.reads_per_s),
             duration(figures.append_p99_ms),
-            count(node.state === "down" ? null : lagOf(node.id, partitions)),
+            count(lagOf(node.id, partitions)),
             bytes(figures.stored_bytes),
             bytes(figures.disk_free_bytes),
           ]
@@ -207,8 +207,9 @@ function drawOwners(element, status, partitions) {
   const leaders = [...(partitions.some((one) => one.leader === null) ? [null] : []), ...status.nodes.map((node) => node.id)];
   const groups = leaders.map((leader) => {
     const label = leader === null ? "No leader" : `Led by ${leader}`;
+    const color = leader === null ? "var(--bad)" : nodeColor(leader);
     const group = [...element.children].find((one) => one.ariaLabel === label) ??
-      h("div", { role: "group", "aria-label": label, style: { "--color": leader === null ? "var(--bad)" : nodeColor(leader) } },
+      h("div", { role: "group", "aria-label": label, class: leader === null && "leaderless", style: { "--color": color } },
         h("h3"), h("div", { class: "partitions" }));
     const led = partitions.filter((one) => one.leader === leader);
     const isDown = status.nodes.some((node) => node.id === leader && node.state === "down");

@@ -12,6 +12,7 @@ import { nodeColor } from "../lib/session.js";
 
 const OUTAGE_PX = 3;
 const DRAG_PX = 6;
+const WIDE_PX = 600;
 /** An estimate of the width of a character, which saves measuring each label. */
 const CHARACTER_PX = 6.6;
 const AXIS_PX = 24;
@@ -171,8 +172,8 @@ function bar(layout, { top, height }, span, { inset, kind, color, labels }) {
 function marks({ incidents }, layout) {
   const { from, to, x, elections, outages } = layout;
   const within = (time) => time >= from && time <= to;
-  const overlapping = (incident) => incident.outages.filter((one) => one.end >= from && one.start <= to);
-  const all = incidents.flatMap(overlapping);
+  const overlaps = (one) => one.end >= from && one.start <= to;
+  const all = incidents.flatMap((incident) => [...incident.outages, ...incident.related]).filter(overlaps);
   const electedAt = new Set(all.filter((one) => one.after && within(one.end)).map((one) => Math.round(x(one.end))));
   const middle = elections.top + elections.height / 2;
   const losses = incidents.filter((one) => one.kind === "loss" && within(one.time));
@@ -184,7 +185,7 @@ function marks({ incidents }, layout) {
     losses.map((loss) => lossMark(layout, loss)),
     [...electedAt].map((at) => svg("path", { class: "election", d: `M${at} ${middle - 5}l5 5-5 5-5-5z` })),
     united(all).map((span) => bar(layout, outages, span, { inset: 5, kind: "outage", labels: [] })),
-    pauseLabels(layout, incidents.filter((one) => overlapping(one).length)));
+    pauseLabels(layout, incidents.filter((one) => one.outages.some(overlaps))));
 }
 
 function lossMark({ x, nodes, height }, { node, time }) {
@@ -206,21 +207,25 @@ function united(outages) {
   return found;
 }
 
-/** Labels the incidents with their longest pauses, beside or on their bars. Longer pauses get their place first. */
+/** Labels the incidents with their longest pauses, beside or on their bars. Losses get their place first. */
 function pauseLabels({ x, left, width, outages: lane }, incidents) {
-  const extent = ({ outages }) => [
-    x(outages.reduce((first, one) => Math.min(first, one.start), Infinity)) - OUTAGE_PX,
-    x(outages.reduce((last, one) => Math.max(last, one.end), 0)) + OUTAGE_PX,
-  ];
+  const extent = ({ outages, related }) => {
+    const start = x(outages.reduce((first, one) => Math.min(first, one.start), Infinity));
+    const end = x(outages.reduce((last, one) => Math.max(last, one.end), 0));
+    const adjacent = related.map((one) => x(one.end)).filter((at) => at < end + 6 * OUTAGE_PX);
+    return [start - OUTAGE_PX, Math.max(end, ...adjacent) + OUTAGE_PX];
+  };
+  const rank = (a, b) => (b.kind === "loss") - (a.kind === "loss") || b.pause - a.pause;
+  const ranked = incidents.toSorted(rank).map((incident) => ({ incident, bar: extent(incident) }));
   const taken = [];
-  return incidents.toSorted((a, b) => b.pause - a.pause).map((incident) => {
-    const [start, end] = extent(incident);
-    const others = incidents.filter((one) => one !== incident && one.pause >= incident.pause).map(extent);
+  return ranked.map(({ incident, bar: [start, end] }, index) => {
+    // A label may cover the bar of a lesser incident, but not that of a loss.
+    const others = ranked.filter((one, at) => at < index || (at > index && one.incident.kind === "loss")).map((one) => one.bar);
     const isFree = ([a, b]) => a >= left && b <= width && [...taken, ...others].every(([c, d]) => b <= c || a >= d);
     const pause = pauseText(incident.pause);
-    const texts = incident.kind === "loss" ? [`${pause} without writes`, pause] : [pause];
+    const texts = incident.kind === "loss" && width > WIDE_PX ? [`${pause} without writes`, pause] : [pause];
     for (const text of texts) {
-      const size = text.length * CHARACTER_PX + 14;
+      const size = text.length * (CHARACTER_PX + 0.3) + 16;
       const starts = [...(end - start > size + 20 ? [(start + end - size) / 2] : []), end + 2, start - 2 - size];
       const place = starts.map((at) => [at, at + size]).find(isFree);
       if (!place) continue;

@@ -39,7 +39,7 @@ function render(root, params, signal) {
     if (!history) return;
     const incidents = incidentsOf(history);
     chart.update({ history, incidents, groups: byPreferredLeader(history), ...(zoom ?? lastSeconds(history, seconds)) });
-    update(observer, `Since ${time(history.since)}, as ${history.node} reports them`);
+    update(observer, `Since ${time(history.since)}, now reported by ${history.node}`);
     drawIncidents(incidentList, incidents, zoom);
     update(changes, zoom && changeTable(incidents, zoom));
   }, POLL_MS, signal);
@@ -90,10 +90,9 @@ function byPreferredLeader(history) {
 }
 
 function drawIncidents(element, incidents, zoom) {
-  if (!incidents.length) return update(element, noIncidents());
   const list = element.querySelector("ol") ?? h("ol", { class: "incidents" });
   update(list, incidents.slice(0, ROWS_MAX).map((incident) => incidentItem(incident, zoom)));
-  return update(element, list, omitted(incidents));
+  update(element, list, omitted(incidents), !incidents.some((one) => one.kind === "loss") && noFailover());
 }
 
 function incidentItem(incident, zoom) {
@@ -107,19 +106,19 @@ function incidentItem(incident, zoom) {
       h("span", null, h("strong", null, incident.cause), " ", incident.effect)));
 }
 
-function noIncidents() {
-  const title = "No failover in this time";
+function noFailover() {
+  const title = "No node was lost in this time";
   const { nodes, replication_factor: factor } = cluster();
   const [advice, command] = nodes.length < 3 || factor < 3
     ? ["A failover needs three nodes, and three replicas of each partition. To try one, run this in an empty directory:", "allsource launch --demo"]
-    : ["To see one, kill a node's process while this page is open. On a local test cluster, this kills and restarts nodes under load:", "allsource drill kill-node --running"];
+    : ["To see a failover, kill a node's process while this page is open. On a local test cluster, this kills and restarts nodes under load:", "allsource drill kill-node --running"];
   return empty(title, [advice, h("span", { class: "command" }, h("code", null, command), copyButton("Copy", () => command))]);
 }
 
 /** The chart's details as text, which a keyboard and a screen reader can reach. */
 function changeTable(incidents, { from, to }) {
   const outages = incidents
-    .flatMap((incident) => incident.outages)
+    .flatMap((incident) => [...incident.outages, ...incident.related])
     .filter((one) => one.end >= from && one.start <= to)
     .sort((a, b) => a.start - b.start || a.partition - b.partition);
   const leader = (id, otherwise) => (id ? nodeLabel(id) : h("span", { class: "muted" }, otherwise));
