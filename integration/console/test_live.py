@@ -1,0 +1,116 @@
+"""The console's live views miss and double no event, and stay bounded under a flood."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import ExitStack
+
+import pytest
+from playwright.sync_api import expect
+
+from allsource import Client, NewEvent
+from allsource.storage.model.partition import partition_of
+from integration.console.events import append, button, expect_numbers, open_view, rows
+from integration.harness import CLIENT_SECRET, PATIENCE_S
+
+LIVE_ROWS = 500
+
+
+def expect_state(page, state):
+    expect(page.get_by_role("status", name="Live view")).to_have_text(state)
+
+
+def follow(page, cluster, kind, stream):
+    """Open a live view that includes the stream."""
+    if kind == "prefix":
+        open_view(page, cluster, "/live", prefix=stream)
+    else:
+        open_view(page, cluster, "/stream", id=stream, live=1)
+    expect_state(page, "Live")
+
+
+@pytest.mark.parametrize("kind", ["stream", "prefix"])
+def test_pause_and_resume_and_a_flood(page, cluster, kind):
+    stream = f"followed-{kind}"
+    append(cluster, stream, 2)
+    earlier = [2, 1] if kind == "stream" else []
+    follow(page, cluster, kind, stream)
+    append(cluster, stream, 1)
+    expect_numbers(page, [3, *earlier])
+
+    rows(page).first.locator("summary").click()
+    expect_state(page, "Paused")
+    append(cluster, stream, 2)
+    expect(page.get_by_role("region", name="Data")).to_contain_text('"n": 0')
+    expect_numbers(page, [3, *earlier])
+    button(page, "Resume").click()
+    expect_numbers(page, [5, 4, 3, *earlier])
+
+    dropped = page.get_by_text("Older rows were dropped")
+    expect(dropped).to_be_hidden()
+    append(cluster, stream, 600)
+    expect_numbers(page, range(605, 605 - LIVE_ROWS, -1))
+    expect(dropped).to_be_visible()
+
+    button(page, "Pause").click()
+    append(cluster, stream, 10_000)
+    reads = []
+    page.on("request", lambda request: "from=" in request.url and reads.append(request.url))
+    button(page, "Resume").click()
+    if kind == "stream":
+        expect_numbers(page, range(10_605, 10_605 - LIVE_ROWS, -1))
+        assert "from=10106" in reads[1]
+    else:
+        expect(page.get_by_text("Some were skipped")).to_be_visible()
+        expect(rows(page)).to_have_count(LIVE_ROWS - 1)
+
+
+def test_a_live_view_waits_for_a_stream_and_filters_by_type(page, cluster, allowed_errors):
+    allowed_errors.append("status of 4(04|10)")
+    open_view(page, cluster, "/stream", id="awaited", live=1, type="Wanted")
+    expect_state(page, "Live")
+    for type in ("Wanted", "Other", "Wanted"):
+        append(cluster, "awaited", 1, type)
+    expect_numbers(page, [3, 1])
+    assert cluster.call("DELETE", "/v1/streams/awaited?forever=true")[0] == 200
+    expect_state(page, "Stopped")
+    expect(page.get_by_role("alert")).to_contain_text("stream_deleted")
+
+
+def test_no_event_is_missing_or_doubled_when_the_serving_node_dies(page, cluster, allowed_errors):
+    allowed_errors += ["net::ERR_", "status of 50[34]"]
+    status = cluster.call("GET", "/v1/cluster")[1]
+    owners = [one["owner"] for one in status["partitions"]]
+    names = (f"{{survivor-{n}}}-a" for n in range(1000))
+    stream = next(name for name in names if owners[partition_of(name, len(owners))] == "n1")
+    stopped = threading.Event()
+
+    async def write():
+        addresses = [node["address"] for node in status["nodes"]]
+        async with Client(addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+            for version in range(1, LIVE_ROWS + 1):
+                await client.append(stream, NewEvent.json("Written", version))
+                if stopped.is_set():
+                    break
+                await asyncio.sleep(0.1)
+        return version
+
+    tag_page, prefix_page = page.context.new_page(), page.context.new_page()
+    follow(prefix_page, cluster, "prefix", stream)
+    open_view(tag_page, cluster, "/tag", id=stream[1:-3], live=1)
+    expect_state(tag_page, "Live")
+    with ExitStack() as stack:
+        writer = cluster.spawn(write())
+        stack.callback(writer.result)
+        stack.callback(stopped.set)
+        expect(rows(tag_page).nth(2)).to_be_attached()
+        follow(page, cluster, "stream", stream)  # its first page is read while the writer runs
+        oldest = int(rows(page).last.locator(".event-number").text_content())
+        cluster.kill("n1")
+        for one in (page, tag_page, prefix_page):
+            expect(rows(one).nth(rows(one).count() + 10)).to_be_attached()
+
+    for one, first in [(page, oldest), (tag_page, 1), (prefix_page, 1)]:
+        expect_numbers(one, range(writer.result(), first - 1, -1))
+        expect_state(one, "Live")
