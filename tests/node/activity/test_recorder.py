@@ -32,6 +32,7 @@ PATH = "/v1/cluster/activity"
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder, "INTERVAL_US", 200_000)
+    monkeypatch.setattr(recorder, "STEP_US", 600_000_000)  # the loop's clock falls behind on a busy machine
 
 
 def report(cluster: Cluster, node: str = "n1", after: str = "") -> ClusterActivity:

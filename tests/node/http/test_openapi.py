@@ -181,7 +181,9 @@ async def test_the_examples_match_real_responses(node: str) -> None:
             method, _, path = route.partition(" ")
             if path == "/v1/groups":  # as the group's first member would
                 created = {"events": [{"type": CREATED, "data": None}]}
-                assert (await http.post("/v1/streams/%24group%2Fbilling/events", json=created)).status == 201
+                assert (
+                    await http.post("/v1/streams/%24group%2Fbilling/events", json=created)
+                ).status == 201
             answer = await http.request(method, url_of(route, operation), json=operation.example)
             status, body = answer.status, await answer.json()
             assert status in operation.answers, (route, body)
