@@ -48,6 +48,7 @@ nav:
       - Tuning: operating/tuning.md
       - Web console: operating/console.md
       - Monitoring: operating/monitoring.md
+      - Drills: operating/drills.md
       - Membership: operating/membership.md
       - Backup and restore: operating/backup-and-restore.md
       - Retention: operating/retention.md

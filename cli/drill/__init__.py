@@ -3,6 +3,7 @@
 - `command` runs a drill, and `rounds` injects each fault and waits for recovery.
 - `writers` append events and record the results in a `history`.
 - `readback` reads every replica, `checks` finds violations (pure), and `report` prints them.
+- For `--report`, `timeline` records the faults and the leaders, and `page/` renders everything as HTML.
 
 A drill uses only the client library, signals and the HTTP API. It relies on the cluster's own status only
 to wait for recovery.

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import click
 
+from allsource import __version__
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.drill.checks import judge
+from allsource.cli.drill.page.document import render
+from allsource.cli.drill.page.file import require_writable, without_secrets, write_page
 from allsource.cli.drill.readback import read_back
-from allsource.cli.drill.report import Report, report_json, round_line, verdict_lines
+from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, PAUSE, STOP, InjectedFault, run_round
+from allsource.cli.drill.timeline import Timeline, watch_leaders
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
@@ -27,10 +33,13 @@ from allsource.cli.targets import Duration, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
+from allsource.config.schema import Settings
 from allsource.storage.model.errors import AllsourceError
 
 _WRITE_PAUSE_S = 0.04
 """The pause between one writer's appends, which gives about 90 writes per second per partition."""
+_STEADY_S = 0.5
+"""With --report, the time around each round in which the charts show the normal latency and leaders."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +55,8 @@ class _Plan:
     running: bool
     seed: int
     within_ms: float | None
+    page: Path | None = None
+    """Where to write the HTML report."""
     remark: str = ""
 
 
@@ -86,6 +97,13 @@ _OPTIONS = (
         type=Duration(0),
         metavar="MS",
         help="Fail if a partition accepts no writes for longer than this.",
+    ),
+    click.option(
+        "--report",
+        "page",
+        type=click.Path(dir_okay=False, readable=False, writable=True, path_type=Path),
+        metavar="FILE.html",
+        help="Also write the report as one self-contained HTML page, with a timeline and latency charts.",
     ),
     click.option("--json", "as_json", is_flag=True, help="Print the report as JSON."),
 )
@@ -139,20 +157,70 @@ def _drill(
 
 
 def _run(plan: _Plan, *, as_json: bool) -> int:
+    if plan.running and plan.backend:
+        raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
+    if plan.page is not None:
+        require_writable(plan.page, plan.config)
+    plan, settings, started = _feasible(plan), load_settings(plan.config), datetime.now(UTC)
+    storage = plan.backend or settings.storage.backend
+    report = Report(
+        plan.fault.name, len(settings.nodes), plan.seed, storage, plan.within_ms, remark=plan.remark
+    )
+    timeline = Timeline([node.id for node in settings.nodes], settings.partitions)
+    try:
+        _run_on_cluster(plan, report, timeline)
+    except BaseException as error:
+        is_signal = isinstance(error, KeyboardInterrupt)
+        report.stopped = report.stopped or (INTERRUPTED if is_signal else str(error) or repr(error))
+        raise
+    finally:
+        is_saved = _save_page(plan, report, timeline, settings, started)
+    return max(_print_report(report, as_json=as_json), 0 if is_saved else 1)
+
+
+def _run_on_cluster(plan: _Plan, report: Report, timeline: Timeline) -> None:
+    """Run the drill on the running cluster, or on a temporary one that is kept after a failure."""
     if plan.running:
-        if plan.backend:
-            raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
-        return _print_report(run_loop(_perform(_feasible(plan), plan.config)), as_json=as_json)
-    plan = _feasible(plan)
+        run_loop(_perform(plan, plan.config, report, timeline))
+        return
     with Scratch(plan.config, "drill", backend=plan.backend) as scratch:
         try:
-            report = run_loop(_perform(plan, scratch.config))
+            run_loop(_perform(plan, scratch.config, report, timeline))
         except Exception:
             scratch.keep()
             raise
         if not report.ok:
             scratch.keep()
-    return _print_report(report, as_json=as_json)
+
+
+def _save_page(
+    plan: _Plan, report: Report, timeline: Timeline, settings: Settings, started: datetime
+) -> bool:
+    """Write the HTML report, if one is wanted. A failure returns False and does not hide the result."""
+    if plan.page is None:
+        return True
+    parameters = {
+        "Drill": report.name,
+        "Seed": str(plan.seed),
+        "Rounds": f"{len(report.rounds):,} of {plan.rounds:,}",
+        "Nodes failed at once": str(plan.victims),
+        "Failover limit": "none" if plan.within_ms is None else f"{plan.within_ms:g} ms",
+        "Cluster": f"{settings.cluster_name} ({'running' if plan.running else 'temporary'})",
+        "Nodes": ", ".join(timeline.nodes),
+        "Partitions": str(settings.partitions),
+        "Replication factor": str(settings.replication_factor),
+        "Storage": report.storage,
+        "Started": f"{started:%Y-%m-%d %H:%M:%S} UTC",
+        "Version": __version__,
+    }
+    shown = replace(report, stopped=without_secrets(report.stopped, settings))
+    try:
+        write_page(plan.page, render(shown, timeline, plan.fault, parameters))
+    except OSError as error:
+        note(f"allsource: could not write the report to {plan.page}: {error.strerror}")
+        return False
+    note(f"the report is in {plan.page}")
+    return True
 
 
 def _print_report(report: Report, *, as_json: bool) -> int:
@@ -191,17 +259,10 @@ def _feasible(plan: _Plan) -> _Plan:
     )
 
 
-async def _perform(plan: _Plan, config: Path) -> Report:
-    """Start the cluster and the writers, run the rounds, stop writing, then read back and check."""
+async def _perform(plan: _Plan, config: Path, report: Report, timeline: Timeline) -> None:
+    """Start the cluster and the writers, run the rounds, stop writing, then read back and check. `report`
+    and `timeline` are filled on the way, so they keep their content after an error."""
     async with ClusterProcess(config, nodes=_adopted(config) if plan.running else None) as cluster:
-        report = Report(
-            plan.fault.name,
-            len(cluster.ids),
-            plan.seed,
-            cluster.settings.storage.backend,
-            plan.within_ms,
-            remark=plan.remark,
-        )
         note(f"{report.name}: {report.nodes} nodes with {report.storage}, --seed {plan.seed}")
         if not plan.running:
             cluster.start()
@@ -215,13 +276,11 @@ async def _perform(plan: _Plan, config: Path) -> Report:
                 clock=Clock(),
                 pause_s=_WRITE_PAUSE_S,
             )
-            await _rounds(plan, cluster, writers, report)
-        report.count(writers.history)
+            await _rounds(plan, cluster, writers, report, timeline)
         if not report.stopped:
             await _judge(cluster, writers, report)
         if not plan.running:
             await cluster.stop()
-        return report
 
 
 def _adopted(config: Path) -> dict[str, Any]:
@@ -231,19 +290,30 @@ def _adopted(config: Path) -> dict[str, Any]:
         raise ClusterFault(str(error)) from error
 
 
-async def _rounds(plan: _Plan, cluster: ClusterProcess, writers: Writers, report: Report) -> None:
-    random = Random(plan.seed)
+async def _rounds(
+    plan: _Plan, cluster: ClusterProcess, writers: Writers, report: Report, timeline: Timeline
+) -> None:
+    random, fault = Random(plan.seed), timeline.recording(plan.fault, writers.now)
+    timeline.history = writers.history
+    watching = [asyncio.create_task(watch_leaders(cluster, timeline, writers.now))] if plan.page else []
     writers.start()
     try:
         await writers.all_accept(writers.now(), timeout_s=10.0)
         for number in range(1, plan.rounds + 1):
-            round_ = await run_round(number, plan.fault, cluster, writers, random, plan.victims)
+            await asyncio.sleep(_STEADY_S if plan.page else 0)
+            round_ = await run_round(number, fault, cluster, writers, random, plan.victims)
             report.rounds.append(round_)
-            note(round_line(round_, plan.rounds, plan.fault.past))
+            note(round_line(round_, plan.rounds, fault.past))
+        await asyncio.sleep(_STEADY_S if plan.page else 0)
     except (ClusterFault, AllsourceError) as error:
         report.stopped = str(error)
     finally:
+        timeline.end = writers.now()
+        for task in watching:
+            task.cancel()
+        await asyncio.gather(*watching, return_exceptions=True)
         await writers.stop()
+        report.count(writers.history)
 
 
 async def _judge(cluster: ClusterProcess, writers: Writers, report: Report) -> None:

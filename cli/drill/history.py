@@ -6,7 +6,7 @@ rejected, unknown), with version conflicts counted separately from other rejecti
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -78,6 +78,11 @@ class History:
         """When the partition's acknowledgements from `start` on came."""
         moments = self.acknowledged_at.get(partition, [])
         return moments[bisect_left(moments, start) :]
+
+    def between(self, partition: int, start: float, end: float) -> list[float]:
+        """When the partition's acknowledgements within `start..end` came."""
+        moments = self.acknowledged_at.get(partition, [])
+        return moments[bisect_left(moments, start) : bisect_right(moments, end)]
 
     def count(self, outcome: str) -> int:
         """How many attempts had this outcome."""

@@ -12,6 +12,9 @@ from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOW
 from allsource.cli.drill.rounds import Round
 from allsource.cli.numbers import percentile, show_ms
 
+INTERRUPTED = "interrupted"
+"""`Report.stopped` after a signal."""
+
 _SHOWN_PER_KIND = 5
 
 
