@@ -110,8 +110,8 @@ export function spans(track, now) {
     .filter((span) => span.value !== undefined);
 }
 
-/** The last `seconds` of the history, or all of it if it is shorter, but at least a minute. */
+/** The last `seconds` of the history, or all of it if it is shorter. A young history fills its first minute. */
 export function lastSeconds(history, seconds) {
-  const length = Math.min(1000 * seconds, Math.max(60_000, history.now - history.since));
-  return { from: history.now - length, to: history.now };
+  const from = Math.max(history.since, history.now - 1000 * seconds);
+  return { from, to: Math.max(history.now, from + 60_000) };
 }

@@ -18,6 +18,7 @@ export const routes = { "/": render };
 
 const POLL_MS = 2000;
 const RANGE_S = 300;
+const NODE_LINES_MAX = 4;
 /** Under load, a replica that keeps up still lacks a few entries. */
 const IN_SYNC_LAG = 20;
 const STATE_KINDS = { up: "ok", suspect: "warn", down: "bad" };
@@ -53,12 +54,20 @@ const CHARTS = [
   },
   {
     title: "Disk",
-    hint: "Stored by each node",
+    hint: "Stored by the nodes that report",
     format: bytes,
     base: 1024,
     minStep: 1,
-    series: (history) =>
-      cluster().nodes.map(({ id }) => ({ name: id, color: nodeColor(id), points: ofNode(history, id, "stored_bytes") })),
+    series: (history) => {
+      const { nodes } = cluster();
+      if (nodes.length <= NODE_LINES_MAX) {
+        return nodes.map(({ id }) => ({ name: id, color: nodeColor(id), points: ofNode(history, id, "stored_bytes") }));
+      }
+      return [
+        line("total", "accent", total(history, "stored_bytes")),
+        line("largest node", "muted", highest(history, "stored_bytes")),
+      ];
+    },
   },
 ];
 

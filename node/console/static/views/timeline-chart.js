@@ -18,7 +18,7 @@ const CHARACTER_PX = 6.6;
 const AXIS_PX = 24;
 const LANE_PX = 22;
 const GAP_PX = 10;
-/** The rows of the partitions share this height, within the limits for one row. */
+/** The rows of the partitions share this height, or up to twice as much if that lets them keep their labels. */
 const PARTITIONS_PX = 420;
 const [ROW_PX_MIN, ROW_PX_MAX, LABELLED_ROW_PX] = [3, 22, 12];
 
@@ -101,7 +101,8 @@ function layoutOf({ history, groups, from, to }, width) {
     row(LANE_PX, { id, spans: visible(track).filter((span) => span.value !== "removed") }));
   y += GAP_PX / 2;
   const [elections, outages] = [row(LANE_PX), row(LANE_PX + 4)];
-  const rowHeight = Math.max(ROW_PX_MIN, Math.min(ROW_PX_MAX, Math.floor(PARTITIONS_PX / history.leaders.length)));
+  const share = Math.floor(PARTITIONS_PX / history.leaders.length);
+  const rowHeight = Math.min(ROW_PX_MAX, Math.max(share, Math.min(2 * share, LABELLED_ROW_PX), ROW_PX_MIN));
   const partitions = groups.flatMap((group) => {
     y += GAP_PX / 2;
     return group.map((id) => row(rowHeight, { id, spans: visible(history.leaders[id]) }));
