@@ -78,7 +78,7 @@ const PRINT_EVENT = "print(event.stream, event.version, event.type, event.data, 
 const list = (items) => items.filter(Boolean).join(", ");
 
 /** A program that runs `lines` with a `client`. `names` are further imports from `allsource`. */
-function program(lines, { imports = [], names = [] } = {}) {
+export function program(lines, { imports = [], names = [] } = {}) {
   const { nodes, tls_mode: tlsMode } = cluster();
   const usesTls = tlsMode === "prefer" || tlsMode === "require";
   const addresses = nodes.map(({ address }) => address.replace(/^(0\.0\.0\.0|\[::\])(?=:)/, location.hostname));
