@@ -65,7 +65,7 @@ export function lineChart({ label, format = String, base = 1000, minStep = 0 }) 
     );
     timeAxis.replaceChildren(
       ...timeTicks(from, to, Math.max(2.5, plot.clientWidth / TICK_PX))
-        .filter((tick) => (to - tick.time) / (to - from) > 0.05)
+        .filter((tick) => (to - tick.time) / (to - from) > 0.1) // a later label would stick out
         .map((tick) => h("span", { style: { left: percent(tick.time, from, to) } }, tick.label)),
     );
     read();
