@@ -326,39 +326,20 @@ async def _events(client: Client, wanted: _ReadOptions) -> AsyncGenerator[Event,
         ):
             yield event
         return
-    if wanted.tag is not None:
-        async for event in _tagged(client, wanted.tag, wanted):
-            yield event
-        return
-    assert wanted.partition is not None
-    position = wanted.start
-    while True:
-        page = await client.read_partition(
-            wanted.partition,
-            from_position=position,
-            limit=min(wanted.limit or PAGE_EVENTS, PAGE_EVENTS),
-            backward=wanted.backward,
-            types=wanted.types,
-            consistency=wanted.consistency,
-        )
-        for event in page.events:
-            yield event
-        if not 1 <= page.next_from <= page.last_position:
-            return
-        position = page.next_from
-
-
-async def _tagged(client: Client, tag: str, wanted: _ReadOptions) -> AsyncGenerator[Event, None]:
     start = wanted.start
+    options: dict[str, Any] = {
+        "limit": min(wanted.limit or PAGE_EVENTS, PAGE_EVENTS),
+        "backward": wanted.backward,
+        "types": wanted.types,
+        "consistency": wanted.consistency,
+    }
     while start != 0:
-        page = await client.read_tag(
-            tag,
-            from_number=start,
-            limit=min(wanted.limit or PAGE_EVENTS, PAGE_EVENTS),
-            backward=wanted.backward,
-            types=wanted.types,
-            consistency=wanted.consistency,
-        )
-        for event in page.events:
+        if wanted.partition is not None:
+            page = await client.read_partition(wanted.partition, from_position=start, **options)
+            events, start = page.events, page.next_from if page.next_from <= page.last_position else 0
+        else:
+            assert wanted.tag is not None
+            tagged = await client.read_tag(wanted.tag, from_number=start, **options)
+            events, start = tagged.events, tagged.next_from
+        for event in events:
             yield event
-        start = page.next_from

@@ -185,7 +185,7 @@ def restore(
     else:
         say(
             f"restored {len(done)} partitions, {events:,} events into"
-            f" {_listed([str(p.path) for p in places])}"
+            f" {', '.join(str(p.path) for p in places)}"
         )
         if archive is not None:
             others = f"; restore the other nodes with --backup {backup_id}" if wanted else ""
@@ -227,7 +227,7 @@ def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Ite
     if rewound:
         yield (
             f"consumer groups rewound to {rfc3339(point.horizon_us)}, which handle some events again:"
-            f" {_listed(rewound)}"
+            f" {', '.join(rewound)}"
         )
 
 
@@ -271,7 +271,3 @@ def _check(settings: Settings, file: Path, source: Format, what: str) -> None:
             f" Set a new id, such as `cluster_id: {uuid4()}`, in every node's config file. A new"
             " `cluster_name` also works, but TLS certificates are valid for one name only"
         )
-
-
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names)

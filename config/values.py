@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any, Protocol
 from uuid import UUID
 
+from allsource.config.addresses import is_ip_address as is_ip_address
+from allsource.config.addresses import written_address as written_address
 from allsource.config.connection_string import parameters_of
 
 KIB = 1024
@@ -86,6 +88,13 @@ class Kind(Protocol):
     def show(self, value: Any) -> str:
         """Format the value as it is written in a config file."""
         ...
+
+
+class _Verbatim:
+    """A kind whose values are text, and are shown as they are."""
+
+    def show(self, value: str) -> str:
+        return value
 
 
 @dataclass(frozen=True)
@@ -162,7 +171,7 @@ class Count:
 
 
 @dataclass(frozen=True)
-class Choice:
+class Choice(_Verbatim):
     """One of a few words, in any case."""
 
     words: tuple[str, ...]
@@ -176,9 +185,6 @@ class Choice:
         if word not in self.words:
             raise ValueError(text)
         return word
-
-    def show(self, value: str) -> str:
-        return value
 
 
 @dataclass(frozen=True)
@@ -197,7 +203,7 @@ class Boolean:
 
 
 @dataclass(frozen=True)
-class Name:
+class Name(_Verbatim):
     """A name that is safe as a directory name and in a log line."""
 
     allowed = "1 to 64 letters, digits, '-', '_' or '.', beginning with a letter or digit"
@@ -207,12 +213,9 @@ class Name:
             raise ValueError(text)
         return text
 
-    def show(self, value: str) -> str:
-        return value
-
 
 @dataclass(frozen=True)
-class Uuid:
+class Uuid(_Verbatim):
     """A UUID, stored in canonical form."""
 
     allowed = "a UUID such as 6b3f0f6e-3c0e-5d0a-9a53-0d2f6d1f2f11"
@@ -220,12 +223,9 @@ class Uuid:
     def parse(self, text: str) -> str:
         return str(UUID(text))
 
-    def show(self, value: str) -> str:
-        return value
-
 
 @dataclass(frozen=True)
-class Host:
+class Host(_Verbatim):
     """A host name or an IP address."""
 
     allowed = "a host name or an IP address"
@@ -237,12 +237,9 @@ class Host:
             raise ValueError(text)
         return text
 
-    def show(self, value: str) -> str:
-        return value
-
 
 @dataclass(frozen=True)
-class ListenHost:
+class ListenHost(_Verbatim):
     """A host to listen on. An IPv6 address may be in brackets."""
 
     allowed = 'a host name or an IP address without a port, such as 0.0.0.0 or "::"'
@@ -253,12 +250,9 @@ class ListenHost:
             raise ValueError(text)
         return host
 
-    def show(self, value: str) -> str:
-        return value
-
 
 @dataclass(frozen=True)
-class ListenAddress:
+class ListenAddress(_Verbatim):
     """A host to listen on, a port, or both. `split_listen_address` separates them."""
 
     allowed = 'HOST, HOST:PORT or ":PORT", such as 0.0.0.0:7101 or "[::]:7101"'
@@ -267,9 +261,6 @@ class ListenAddress:
         if not any(split_listen_address(text)):
             raise ValueError(text)
         return text
-
-    def show(self, value: str) -> str:
-        return value
 
 
 def split_listen_address(text: str) -> tuple[str, int]:
@@ -335,7 +326,7 @@ class Directory:
 
 
 @dataclass(frozen=True)
-class File:
+class File(_Verbatim):
     """A file path. `~` is expanded; the loader resolves a relative path. `file_of` replaces `{node}` with
     the id of the node that reads the file."""
 
@@ -346,9 +337,6 @@ class File:
         if "{" in path.replace(NODE_IN_PATH, ""):
             raise ValueError(text)
         return path
-
-    def show(self, value: str) -> str:
-        return value
 
 
 NODE_IN_PATH = "{node}"
@@ -413,15 +401,6 @@ def dsn_host(dsn: str) -> str:
     return (given.get("hostaddr") or given.get("host", "")).partition(",")[0].lower()
 
 
-def is_ip_address(host: str) -> bool:
-    """Whether the host needs no lookup."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
 def is_unspecified(host: str) -> bool:
     """Whether the host is a wildcard address: `0.0.0.0` or `::`, in any spelling."""
     return is_ip_address(host) and ipaddress.ip_address(host).is_unspecified
@@ -446,11 +425,6 @@ def written_size(value: int) -> str:
 def written_duration(value: int) -> str:
     """`2s` for 2000 milliseconds, `100ms` for 100."""
     return f"{value // 1000}s" if value >= 1000 and value % 1000 == 0 else f"{value}ms"
-
-
-def written_address(host: str, port: int) -> str:
-    """Format `db-1:7101` or `[fd00::1]:7101`. The brackets separate an IPv6 address from its port."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _amount(text: str, units: dict[str, int]) -> int:

@@ -9,7 +9,6 @@ the first phase to the second. There is no way back: a node that is no longer a 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
 
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.membership.cluster_map import ClusterMap
@@ -18,25 +17,11 @@ from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Pi
 from allsource.config.schema import Settings
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import Reply, RequestContext, Source
+from allsource.node.requests.internal import Submit
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.status import NodeStatus
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import NoOwner
-
-
-class Submit(Protocol):
-    """The signature of `Service.submit`."""
-
-    def __call__(
-        self,
-        request: Request,
-        *,
-        timeout_ms: int,
-        forwarded: bool,
-        reply: Reply,
-        source: Source | None = None,
-        user: str = "",
-    ) -> None: ...
 
 
 class UnjoinedNode:

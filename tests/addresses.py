@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import pytest
 
-from allsource.cluster.sockets.resolver import is_ip_address
+from allsource.config.addresses import is_ip_address
 
 
 class NameServer:

@@ -40,7 +40,6 @@ MAY_IMPORT = {
     "allsource.config": ("allsource.config",),
     "allsource.storage": (
         "allsource.storage",
-        "allsource.config.addresses",
         "allsource.config.schema",
         "allsource.config.compat",
         "allsource.config.connection_string",
@@ -50,6 +49,7 @@ MAY_IMPORT = {
     "allsource.cluster": (
         "allsource.cluster",
         "allsource.storage",
+        "allsource.config.addresses",
         "allsource.config.schema",
         "allsource.config.compat",
         "allsource.config.text_file",

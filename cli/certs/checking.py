@@ -14,12 +14,12 @@ from cryptography import x509
 from allsource.cli.certs.files import BadFile, read_certificates, read_key
 from allsource.cli.certs.handshake import Peer, mutual_handshake
 from allsource.cli.certs.inspection import date_problem, name_problems
-from allsource.cli.certs.issue import is_wildcard
 from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import shown, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.file_permissions import is_open_to_others
 from allsource.config.schema import NodeSettings
+from allsource.config.values import is_unspecified
 
 Content = TypeVar("Content")
 
@@ -119,7 +119,7 @@ def _check_node(places: TlsPaths, node: NodeSettings, authorities: set[Path], no
     if chain is not None:
         findings.saw(cert, chain[0])
         whom = CertificateSubject(places.settings.cluster_name, "node", node.id)
-        host = None if is_wildcard(node.host) else node.host
+        host = None if is_unspecified(node.host) else node.host
         for trouble in (date_problem(chain[0], now), *name_problems(chain[0], whom, host)):
             if trouble:
                 findings.add_fault(cert, trouble)

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
-from allsource.config.values import is_loopback
+from allsource.config.values import is_loopback, is_unspecified
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
@@ -109,17 +109,9 @@ def issue(
 
 def hosts_of(host: str, further: Sequence[str]) -> list[str]:
     """The names of a node that listens on `host`, including the `further` ones."""
-    own = [] if is_wildcard(host) else [host.removesuffix(".")]
-    local = LOOPBACK if is_wildcard(host) or is_loopback(host) else ()
+    own = [] if is_unspecified(host) else [host.removesuffix(".")]
+    local = LOOPBACK if is_unspecified(host) or is_loopback(host) else ()
     return list(dict.fromkeys([*own, *local, *further]))
-
-
-def is_wildcard(host: str) -> bool:
-    """Whether `host` is a wildcard address such as 0.0.0.0."""
-    try:
-        return ipaddress.ip_address(host).is_unspecified
-    except ValueError:
-        return False
 
 
 def _signed(

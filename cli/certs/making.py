@@ -22,11 +22,12 @@ from allsource.cli.certs.files import (
     write_pair,
 )
 from allsource.cli.certs.inspection import hosts_in, uris_in
-from allsource.cli.certs.issue import Authority, Period, create_authority, hosts_of, is_wildcard, issue
+from allsource.cli.certs.issue import Authority, Period, create_authority, hosts_of, issue
 from allsource.cli.certs.places import Pair, Side, TlsPaths
 from allsource.cli.output import shown, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import NodeSettings
+from allsource.config.values import is_unspecified
 
 AUTHORITY_DAYS = 3650
 _CLOCKS_DIFFER = timedelta(hours=1)
@@ -191,7 +192,7 @@ def _is_there(pair: Pair, remedy: str) -> bool:
 
 
 def _hosts(node: NodeSettings, further: Sequence[str]) -> list[str]:
-    if is_wildcard(node.host) and not further:
+    if is_unspecified(node.host) and not further:
         raise click.UsageError(
             f"{node.id} listens on all addresses ({node.host}); pass --name with the host name or address"
             " that clients use to reach it"

@@ -18,7 +18,7 @@ import click
 import yaml
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
-from allsource.cli.control.processes import NodeProcess, kill_all, node_command, stop_all
+from allsource.cli.control.processes import Killable, NodeProcess, kill_all, node_command, stop_all
 from allsource.cli.control.status import ClusterStatus, founding_conflict
 from allsource.cli.web import web_of
 from allsource.cluster.membership.changes import founding_map
@@ -40,7 +40,7 @@ class ClusterFault(click.ClickException):
     """The cluster did not reach an expected state. The message includes the last lines of its logs."""
 
 
-class Node(Protocol):
+class Node(Killable, Protocol):
     """The operations on a node's process; see `processes.NodeProcess`."""
 
     node_id: str
@@ -55,10 +55,6 @@ class Node(Protocol):
     def exit_status(self) -> int | None: ...
 
     def start(self) -> None: ...
-
-    def kill(self) -> None: ...
-
-    def reap(self) -> None: ...
 
     def terminate(self) -> None: ...
 

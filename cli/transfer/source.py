@@ -12,8 +12,8 @@ import codecs
 import threading
 import zlib
 from collections.abc import Callable, Iterator
+from io import BufferedIOBase
 from itertools import chain
-from typing import Protocol
 
 import zstandard
 
@@ -31,13 +31,7 @@ _ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")
 _UNSUPPORTED = {b"BZh": "bzip2", b"\xfd7zX": "xz", b"PK\x03\x04": "zip", b"\x04\x22\x4d\x18": "lz4"}
 
 
-class Source(Protocol):
-    """A file or a pipe."""
-
-    def read1(self, size: int = -1, /) -> bytes: ...
-
-
-def text_of(file: Source) -> Iterator[bytes]:
+def text_of(file: BufferedIOBase) -> Iterator[bytes]:
     """Yield the file's text. Raises `InvalidRequest` if it is corrupt or its compression is cut off."""
     start, blocks = _peek(iter(lambda: file.read1(_BLOCK), b""))
     for magic, name in _UNSUPPORTED.items():

@@ -93,19 +93,12 @@ def _check_numbers(entry: Entry) -> None:
     """Check that the entry's numbers are plausible. `decode_entry` has already checked its structure and
     sizes."""
     if entry.kind == CONFIG:
-        _check_configuration(entry)
+        Configuration.decode(entry.payload())
     for append in entry.appends:
         for part in append.parts:
             if part.first_version > INDEX_MAX or part.first_tag_number > INDEX_MAX:
                 number = max(part.first_version, part.first_tag_number)
                 raise malformed(f"entry {entry.partition}/{entry.index}: no event has the number {number}")
-
-
-def _check_configuration(entry: Entry) -> None:
-    try:
-        Configuration.decode(entry.payload())
-    except Corrupt as error:
-        raise ProtocolError("corrupt_entry", error.message) from error
 
 
 # -- the table

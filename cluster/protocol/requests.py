@@ -31,7 +31,6 @@ from allsource.storage.model.pages import TagPage as TagPage
 from allsource.storage.model.pages import deletion_summary as deletion_summary
 from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
-from allsource.storage.model.pages import removals_summary as removals_summary
 from allsource.storage.model.pages import until_of as until_of
 
 TYPES_MAX = 256

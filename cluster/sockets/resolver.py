@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import ipaddress
 import os
 import socket
 import time
@@ -18,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain, zip_longest
 
+from allsource.config.addresses import is_ip_address
 from allsource.storage.concurrency.threads import start_thread, unpatched
 
 FRESH_S = 0.1
@@ -65,15 +65,6 @@ class Resolver:
             self._known[host] = lookup.outcome
         elif host not in self._known:
             raise socket.gaierror(socket.EAI_FAIL, f"the name lookup failed: {lookup.outcome}")
-
-
-def is_ip_address(host: str) -> bool:
-    """Whether the host needs no lookup."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 class _Lookup:

@@ -25,10 +25,11 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from allsource.cluster.sockets.resolver import Resolver, is_ip_address
+from allsource.cluster.sockets.resolver import Resolver
 from allsource.cluster.sockets.tls import why_no_tls
 from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.tls_throttle import PIECES_PER_ITERATION, IterationBudgets, encrypt
+from allsource.config.addresses import is_ip_address
 
 ACCEPTS_PER_ITERATION = 8
 HANDSHAKES_PER_ITERATION = 4

@@ -25,7 +25,7 @@ from allsource.cluster.protocol.incarnations import (
 )
 from allsource.cluster.protocol.origin import WRONG_CLUSTER
 from allsource.node.bootstrap.join_state import Bootstrap
-from allsource.node.replica.exit import EXIT_STORAGE, end_for_failed_sync, end_process
+from allsource.node.replica.exit import EXIT_STORAGE, end_process, ending_on_failure
 from allsource.storage.model.errors import DiskFull
 
 
@@ -71,59 +71,42 @@ class IncarnationCheck:
         )
         if refusal is not None:
             return refusal
-        try:
-            self._bootstrap.remember(peer, start)
-        except DiskFull as full:
-            return ProtocolError("disk_full", f"cannot record the peer's new start: {full.message}")
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
+        with ending_on_failure(self._log):
+            try:
+                self._bootstrap.remember(peer, start)
+            except DiskFull as full:
+                return ProtocolError("disk_full", f"cannot record the peer's new start: {full.message}")
         return None
 
     def peer_accepted(self, peer: str) -> bool:
         """Record that a peer accepted this node's connections. True if the node may start serving now."""
-        try:
+        with ending_on_failure(self._log):
             return self._bootstrap.peer_accepted(peer)
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
 
     def found_if_agreed(self) -> None:
         """Found the cluster, if this node has met all other founders or is the only one."""
-        try:
+        with ending_on_failure(self._log):
             self._bootstrap.found_if_agreed()
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
 
     def joins(self) -> None:
         """Record that this node is about to ask to join a cluster."""
-        try:
+        with ending_on_failure(self._log):
             self._bootstrap.join()
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
 
     def on_admitted(self, by_map: ClusterMap) -> None:
         """Record that the cluster has added this node, which may serve from now on."""
-        try:
+        with ending_on_failure(self._log):
             self._bootstrap.on_admitted(by_map)
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
 
     def refused_by(self, peer: str, error: ProtocolError) -> None:
         """Handle an authenticated peer's rejection of this node."""
         if error.code == REMOVED:
             self._removed(error.message)
-        try:
+        with ending_on_failure(self._log):
             if error.code == WRONG_CLUSTER:
                 self._bootstrap.withdraw(peer)
             elif error.code == REGRESSED:
                 self._bootstrap.doubt(peer, error.message)
-        except Exception as failure:
-            end_for_failed_sync(self._log, failure)
-            raise
         if error.code == REGRESSED and self._is_serving():
             end_process(EXIT_STORAGE, lambda: self._log_stale_directory(peer, error.message))
 

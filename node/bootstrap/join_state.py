@@ -49,7 +49,6 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum
-from typing import Protocol
 
 from allsource.cluster.membership.changes import is_awaited, with_replica_ids
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
@@ -64,6 +63,7 @@ from allsource.cluster.protocol.incarnations import (
     check_replica,
 )
 from allsource.node.reconcile.local_replicas import founding_copies
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
@@ -79,14 +79,6 @@ _JOINS = "joins"
 _CONFLICT = "conflict"
 _CONFLICT_WITH = "conflict_with"
 _IGNORED = "ignored/"
-
-
-class Meta(Protocol):
-    """The part of `Storage` in which the record is stored."""
-
-    def get_meta(self, key: str) -> bytes | None: ...
-
-    def put_meta(self, values: Mapping[str, bytes]) -> None: ...
 
 
 class JoinState(Enum):
@@ -107,7 +99,7 @@ class Bootstrap:
 
     def __init__(
         self,
-        meta: Meta,
+        meta: Storage,
         node_id: str,
         replica_id: str,
         founding: ClusterMap,

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Protocol
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
@@ -20,31 +19,21 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import Report, Reports, read_reports
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Result
-from allsource.node.bootstrap.join_state import Bootstrap, Meta
-from allsource.node.replica.exit import end_for_failed_sync
+from allsource.node.bootstrap.join_state import Bootstrap
+from allsource.node.replica.exit import ending_on_failure
 from allsource.node.requests.routing.forwarding import Peers
+from allsource.storage.interface import Storage
 from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, DiskFull, UpgradeRequired
-from allsource.storage.model.identity import Identity
 
 ASK_TIMEOUT_MS = 1_000
 _KEY = "log_formats"
 
 
-class Store(Meta, Protocol):
-    """The part of `Storage` that this module uses."""
-
-    @property
-    def identity(self) -> Identity: ...
-
-    @property
-    def has_deletions(self) -> bool: ...
-
-
 class MemberFormats:
     """A node's implementation of `cluster.protocol.log_formats.FormatCheck`."""
 
-    def __init__(self, bootstrap: Bootstrap, store: Store, log: FilteringBoundLogger) -> None:
+    def __init__(self, bootstrap: Bootstrap, store: Storage, log: FilteringBoundLogger) -> None:
         self._bootstrap = bootstrap
         self._store = store
         self._log = log
@@ -107,12 +96,9 @@ class MemberFormats:
         if not newer:
             return
         self._known.update(newer)
-        try:
-            with suppress(DiskFull):  # after a restart, the stored report is outdated and does not count
-                self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
+        # If the disk is full, the stored report is outdated after a restart, and does not count.
+        with ending_on_failure(self._log), suppress(DiskFull):
+            self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
 
     def look(self, disconnect: Callable[[str, ProtocolError], None]) -> None:
         """When the store gets its first deletion, disconnect the peers that have been downgraded since the

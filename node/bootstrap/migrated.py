@@ -13,7 +13,8 @@ from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.placement import replica_sets
 from allsource.config.schema import Settings
-from allsource.node.bootstrap.join_state import MAP_KEY, Meta
+from allsource.node.bootstrap.join_state import MAP_KEY
+from allsource.storage.interface import Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import StorageFault
 
@@ -21,7 +22,7 @@ _SHAPE = "formed"
 """In format 1: JSON with the members in file order, the partitions and the replication factor."""
 
 
-def founding_map_for(settings: Settings, meta: Meta) -> ClusterMap:
+def founding_map_for(settings: Settings, meta: Storage) -> ClusterMap:
     """Version 0 of the map for a node's store. Raises `StorageFault` if the store is migrated, has
     no map yet, and the file describes a different cluster."""
     founding = founding_map(settings)

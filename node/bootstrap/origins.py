@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
@@ -33,13 +32,14 @@ from allsource.cluster.membership.founding import disagreement, founding_id
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import FOUNDERS_DIFFER, NOT_A_MEMBER, Start, check_replica
 from allsource.cluster.protocol.origin import WRONG_CLUSTER, Origin
-from allsource.cluster.protocol.requests import ReadStream, StreamPage
+from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.values import written_address
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.reconcile.reconciler import map_in
-from allsource.node.replica.exit import end_for_failed_sync
+from allsource.node.replica.exit import ending_on_failure
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.identity import Identity
+from allsource.storage.reading.reader import LogReader
 
 LISTEN_FIRST_S = 0.8
 """How long a founder listens at its first start before it founds. Members dial a missing peer at
@@ -49,12 +49,6 @@ _WIPED = "identity_changed"
 _UNKNOWN = "unknown"
 """Stands for the founding id of a peer that sends none."""
 _FIRST_MAP = ReadStream(CONTROL_STREAM, from_version=1, limit=1)
-
-
-class Pages(Protocol):
-    """The part of `Pages` that reads the first cluster map."""
-
-    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
 
 
 class Origins:
@@ -210,11 +204,8 @@ class Origins:
             self._report(who, theirs)
             return
         reason = _advice(self._me.node_id, who, theirs, has_founded=has_founded)
-        try:
+        with ending_on_failure(self._log):
             bootstrap.record_conflict(theirs, reason)
-        except Exception as error:
-            end_for_failed_sync(self._log, error)
-            raise
         self._disconnect(True)  # other wiped founders may have met this one already
         if has_founded:
             self._stop(reason)
@@ -239,7 +230,7 @@ class Origins:
 
     # -- the founding id
 
-    def look(self, pages: Pages, commit: int) -> None:
+    def look(self, pages: LogReader, commit: int) -> None:
         """Called regularly while this node is a member; `commit` is that of the cluster map's partition.
 
         A node that is not a founder usually learns the founding id from a peer. In a cluster from 103af6a
@@ -257,13 +248,9 @@ class Origins:
 
     def _learn(self, found: str) -> None:
         if found and not self._bootstrap.founding_id:
-            try:
+            # If the disk is full, the next handshake or `look` tries again.
+            with ending_on_failure(self._log), suppress(DiskFull):
                 self._bootstrap.learn_founding_id(found)
-            except DiskFull:
-                pass  # the next handshake or `look` tries again
-            except Exception as error:
-                end_for_failed_sync(self._log, error)
-                raise
 
 
 def _advice(node_id: str, who: str, theirs: str, *, has_founded: bool) -> str:

@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
-from allsource.cluster.protocol.requests import MemberBeat, MemberShare, ReadStream, StreamPage
+from allsource.cluster.protocol.requests import MemberBeat, MemberShare, ReadStream
 from allsource.node.consumer_groups.coordinator import (
     GROUPS_MAX,
     MEMBERS_MAX,
@@ -27,12 +27,7 @@ from allsource.node.consumer_groups.coordinator import (
 )
 from allsource.storage.model.errors import NotFound, Overloaded
 from allsource.storage.model.groups import PAUSED, stream_of_group
-
-
-class Pages(Protocol):
-    """The part of `requests.read.pages.Pages` that reads a group's stream."""
-
-    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
+from allsource.storage.reading.reader import LogReader
 
 
 class _HostedGroup(NamedTuple):
@@ -48,7 +43,7 @@ class GroupHost:
     `term_of` returns a partition's current term."""
 
     def __init__(
-        self, pages: Pages, partitions: int, term_of: Callable[[int], int], now_us: Callable[[], int]
+        self, pages: LogReader, partitions: int, term_of: Callable[[int], int], now_us: Callable[[], int]
     ) -> None:
         self._pages = pages
         self._partitions = partitions

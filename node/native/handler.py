@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Protocol
 
 from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.handshake import Hello
 from allsource.cluster.protocol.requests import AppendRequest, Request
+from allsource.cluster.transport.server_connection import ServerConnection
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.redaction import Reply
@@ -98,16 +97,7 @@ def refusal_of(accounts: Accounts, connection: RequestInbox) -> ProtocolError | 
     return None if refused is None else ProtocolError("too_many_connections", refused.message)
 
 
-class Client(Protocol):
-    """The part of a server connection that is needed to close it."""
-
-    @property
-    def hello(self) -> Hello | None: ...
-
-    def fail(self, error: ProtocolError) -> None: ...
-
-
-def end_revoked(connections: Iterable[Client], before: Users, after: Users) -> None:
+def end_revoked(connections: Iterable[ServerConnection], before: Users, after: Users) -> None:
     """Close the connections whose credential was revoked or whose user lost a grant."""
     for connection in connections:
         hello = connection.hello

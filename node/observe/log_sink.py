@@ -17,7 +17,7 @@ import select
 import threading
 import time
 from collections.abc import Callable
-from typing import Protocol
+from typing import TextIO
 
 QUEUED_BYTES_MAX = 1 << 20
 """The queue limit. A node logs a few kilobytes a minute, so a reader that lags further has stopped."""
@@ -27,14 +27,6 @@ _CUT = b" ... (cut)"
 
 Output = Callable[[bytes], object]
 """Writes all the bytes or raises. May block."""
-
-
-class HasDescriptor(Protocol):
-    """The part of a text stream that a sink needs."""
-
-    def fileno(self) -> int: ...
-
-    def write(self, text: str, /) -> int: ...
 
 
 class LogSink:
@@ -112,7 +104,7 @@ class LogSink:
         return True
 
 
-def output_to(stream: HasDescriptor) -> Output:
+def output_to(stream: TextIO) -> Output:
     """An `Output` to the stream's descriptor, bypassing its buffer and lock; to the stream if it has
     none."""
     try:
@@ -140,7 +132,7 @@ class SinkStream:
     encoding = "utf-8"
     errors = "backslashreplace"
 
-    def __init__(self, sink: LogSink, instead_of: HasDescriptor) -> None:
+    def __init__(self, sink: LogSink, instead_of: TextIO) -> None:
         self._sink = sink
         self._instead_of = instead_of
         self._begun = ""

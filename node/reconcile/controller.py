@@ -12,13 +12,13 @@ groups, so a new leader continues where the last one stopped.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
-from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership import changes, recovery
 from allsource.cluster.membership.addresses import Endpoint, check_reachable
 from allsource.cluster.membership.cluster_map import (
@@ -36,7 +36,7 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     StreamPage,
 )
-from allsource.node.reconcile.eraser import Eraser, Peers
+from allsource.node.reconcile.eraser import Eraser
 from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
 from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.model.chunks import pack_events
@@ -60,16 +60,6 @@ Change = Callable[[ClusterMap], ClusterMap]
 """Returns the next map, or its argument if there is nothing to change."""
 
 
-class Groups(Peers, Protocol):
-    """What the automatic steps need from the consensus core."""
-
-    def is_leader(self, partition: int) -> bool: ...
-
-    def is_settled(self) -> bool: ...
-
-    def voting_nodes(self) -> Mapping[int, Collection[str]]: ...
-
-
 def _first(now: ClusterMap) -> ClusterMap:
     """The founding map as the first event of its stream."""
     return now if now.version else replace(now, version=1)
@@ -86,7 +76,7 @@ class Controller:
         self,
         ask: SubmitOwn,
         reconciler: Reconciler,
-        groups: Groups,
+        groups: MultiRaft,
         living: Callable[[], Collection[str]],
         node_id: str,
         loop: asyncio.AbstractEventLoop,

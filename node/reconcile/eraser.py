@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.erasure import Evidence, Verdict, decide
@@ -33,14 +33,6 @@ PAGE_EVENTS = 1000
 OVERLOADED_PAUSE_S = 0.5
 
 
-class Peers(Protocol):
-    """What the core knows about the other replicas."""
-
-    damaged: dict[str, tuple[int, ...]]
-
-    def leader_of(self, partition: int) -> str | None: ...
-
-
 class Eraser:
     """Disposes of one node's unused replicas."""
 
@@ -48,7 +40,7 @@ class Eraser:
         self,
         node_id: str,
         reconciler: Reconciler,
-        peers: Peers,
+        peers: MultiRaft,
         living: Callable[[], Collection[str]],
         ask: SubmitOwn,
         change: Callable[[Callable[[ClusterMap], ClusterMap]], Awaitable[ClusterMap]],

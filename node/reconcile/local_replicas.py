@@ -8,19 +8,12 @@ written atomically (`Storage.drop`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Protocol
+
+from allsource.storage.interface import Storage
 
 _COPY = "copy/"
 _DAMAGED = "damaged/"
 _NONE = b"-"
-
-
-class Store(Protocol):
-    """The part of `Storage` that this module needs."""
-
-    def get_meta(self, key: str) -> bytes | None: ...
-
-    def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None: ...
 
 
 def founding_copies(partitions: Iterable[int], number: int = 0) -> dict[str, bytes]:
@@ -32,7 +25,7 @@ def founding_copies(partitions: Iterable[int], number: int = 0) -> dict[str, byt
 class LocalReplicas:
     """Creates and drops this node's replicas. `kept` maps each hosted partition to its replica number."""
 
-    def __init__(self, store: Store, partitions: int) -> None:
+    def __init__(self, store: Storage, partitions: int) -> None:
         """`partitions` is the number of partitions, including the cluster map's."""
         self._store = store
         numbers = {

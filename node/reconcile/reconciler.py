@@ -19,8 +19,10 @@ from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.node.reconcile.local_replicas import LocalReplicas
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.log import PartitionState
+from allsource.storage.reading.reader import LogReader
 
 NEWEST = ReadStream(CONTROL_STREAM, limit=1, forward=False)
 """The read that returns the newest version of the map."""
@@ -43,18 +45,6 @@ class Host(Protocol):
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
 
-class Pages(Protocol):
-    """The part of `Pages` that reads the map."""
-
-    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
-
-
-class Store(Protocol):
-    """The part of `Storage` that loads a new replica's state."""
-
-    def load(self, partition: int) -> PartitionState: ...
-
-
 class Damage(Protocol):
     """The part of `DamagedPartitions` that lists corrupt replicas, and forgets replaced ones."""
 
@@ -71,9 +61,9 @@ class Reconciler:
         node_id: str,
         present: ClusterMap,
         copies: LocalReplicas,
-        store: Store,
+        store: Storage,
         host: Host,
-        pages: Pages,
+        pages: LogReader,
         damage: Damage,
         log: FilteringBoundLogger,
         *,

@@ -6,8 +6,8 @@ The exit must happen even if writing the last log line fails (rule 31).
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from structlog.typing import FilteringBoundLogger
 
@@ -67,6 +67,16 @@ def end_for_failed_sync(log: FilteringBoundLogger, error: BaseException) -> None
                 error=repr(error),
             ),
         )
+
+
+@contextmanager
+def ending_on_failure(log: FilteringBoundLogger) -> Iterator[None]:
+    """Treat any error of the block, which writes and syncs, as a failed sync."""
+    try:
+        yield
+    except Exception as error:
+        end_for_failed_sync(log, error)
+        raise
 
 
 def end_for_broken_state(log: FilteringBoundLogger, error: Exception) -> None:

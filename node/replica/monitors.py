@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
@@ -13,7 +12,7 @@ from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.node.observe.instruments import Instruments
-from allsource.storage.interface import Refusal
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import DiskFull, Unavailable
 
 _RESUME_AFTER_US = 10_000_000
@@ -61,19 +60,13 @@ class PeerWatch:
         say("peer is " + state, peer=peer)
 
 
-class Store(Protocol):
-    """The part of `Storage` that reports disk pressure."""
-
-    def pressure(self) -> Refusal | None: ...
-
-
 class DiskWatch:
     """Moves leadership to other nodes while this node rejects appends for lack of disk space (rule 24), or
     because its database server is unavailable."""
 
     def __init__(
         self,
-        storage: Store,
+        storage: Storage,
         core: MultiRaft,
         yield_leadership: Callable[[bool], None],
         clock: Callable[[], int],

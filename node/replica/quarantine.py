@@ -10,9 +10,10 @@ for example because a bad cable or memory was replaced, the replica rejoins as i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionState
 
@@ -26,18 +27,6 @@ ADVICE = (
     " it is the only replica, restore a backup"
 )
 """Advice for the operator, logged together with the corruption."""
-
-
-class Store(Protocol):
-    """The part of `Storage` that this module needs."""
-
-    def get_meta(self, key: str) -> bytes | None: ...
-
-    def put_meta(self, values: Mapping[str, bytes]) -> None: ...
-
-    def load(self, partition: int) -> PartitionState: ...
-
-    def verify(self, partition: int) -> Iterator[str]: ...
 
 
 @runtime_checkable
@@ -61,7 +50,7 @@ class Suspect(Protocol):
 class DamagedPartitions:
     """This node's quarantined partitions. `found` describes the corruption, by partition."""
 
-    def __init__(self, store: Store, partitions: Sequence[int]) -> None:
+    def __init__(self, store: Storage, partitions: Sequence[int]) -> None:
         """`partitions`: those that this node hosts."""
         self._store = store
         self._partitions = partitions
@@ -99,7 +88,7 @@ class DamagedPartitions:
         return intact
 
 
-def remembered(store: Store, partition: int) -> str:
+def remembered(store: Storage, partition: int) -> str:
     """The recorded corruption of a partition, or an empty string."""
     return (store.get_meta(_key(partition)) or b"").decode()
 

@@ -17,13 +17,13 @@ until it is done.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Protocol
+from asyncio import TimerHandle
+from collections.abc import Callable
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.node.replica.quarantine import Suspect
-from allsource.storage.interface import Checked
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt
 
 TURN_BYTES = 128 << 10
@@ -38,34 +38,18 @@ AGAIN_S = 1.0
 _PROGRESS_KEY = "scrub"
 
 
-class Timer(Protocol):
-    """What `call_later` of an event loop returns."""
-
-    def cancel(self) -> None: ...
-
-
-class Store(Protocol):
-    """The part of `Storage` that the scrub needs."""
-
-    def check(self, partition: int, first: int, bytes_max: int) -> Checked: ...
-
-    def get_meta(self, key: str) -> bytes | None: ...
-
-    def put_meta(self, values: Mapping[str, bytes]) -> None: ...
-
-
 class Scrub:
     """The background task that verifies one node's store, and repairs corrupt blocks."""
 
     def __init__(
         self,
-        storage: Store,
+        storage: Storage,
         partitions: int,
         hosts: Callable[[int], bool],
         quarantine: Callable[[int, Corrupt], None],
         bytes_per_s: int,
         *,
-        call_later: Callable[[float, Callable[[], None]], Timer],
+        call_later: Callable[[float, Callable[[], None]], TimerHandle],
         now_s: Callable[[], float],
         log: FilteringBoundLogger,
     ) -> None:
@@ -79,7 +63,7 @@ class Scrub:
         self._call_later = call_later
         self._now_s = now_s
         self._log = log
-        self._timer: Timer | None = None
+        self._timer: TimerHandle | None = None
         self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_PROGRESS_KEY))
         self._next = 1
         """The index of the next entry to read."""

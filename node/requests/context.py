@@ -26,16 +26,13 @@ from allsource.cluster.protocol.requests import (
     ReadRequest,
     Result,
 )
+from allsource.storage.model.append import settles as _settles
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.errors import (
     AllsourceError,
-    EventIdConflict,
-    MarkRefused,
     NoOwner,
     OutcomeUnknown,
     Unavailable,
-    WrongExpectedTag,
-    WrongExpectedVersion,
 )
 from allsource.storage.model.history import unstamped
 
@@ -248,24 +245,6 @@ class RequestContext:
             "done, try again",
             partition=partition,
         )
-
-
-def _settles(error: AllsourceError, request: AppendRequest | ReadRequest) -> bool:
-    """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
-
-    A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
-    or tag number that has been passed, moves a mark backward, or uses ids that belong to other content. An
-    attempt that did succeed is recognized by its event ids before any other check. The exception is an
-    append of marks only: it has no ids, and its mark may have advanced since.
-    """
-    if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
-        expected, actual = error.details.get("expected"), error.details.get("actual")
-        if expected == "no_stream":
-            expected = 0
-        return isinstance(expected, int) and isinstance(actual, int) and expected < actual
-    if isinstance(error, MarkRefused):
-        return isinstance(request, AppendRequest) and bool(request.parts)
-    return isinstance(error, EventIdConflict)
 
 
 def unknown_because(error: AllsourceError) -> OutcomeUnknown:

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Protocol, TypeVar
 
-from allsource.cluster.protocol.requests import AppendRequest, ReadRequest
-from allsource.node.requests.context import Reply
+from allsource.cluster.protocol.requests import AppendRequest, ReadRequest, Request
+from allsource.node.requests.context import Reply, Source
 from allsource.storage.model.errors import AllsourceError
 
 TIMEOUT_MS = 5_000
@@ -16,10 +16,18 @@ _T = TypeVar("_T")
 
 
 class Submit(Protocol):
-    """`Service.submit`, as a listener calls it."""
+    """`Service.submit`, as a port calls it. It calls `reply` exactly once, within `timeout_ms`, possibly
+    before it returns."""
 
     def __call__(
-        self, request: AppendRequest | ReadRequest, *, timeout_ms: int, forwarded: bool, reply: Reply
+        self,
+        request: Request,
+        *,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Reply,
+        source: Source | None = None,
+        user: str = "",
     ) -> None: ...
 
 

@@ -13,22 +13,24 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import AppendResult
+from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitOwn, asked, together
 from allsource.node.retention.groups import existing_groups, positions_of
 from allsource.node.retention.policies import read_policies
+from allsource.storage.interface import Storage
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.retention import Policies
-from allsource.storage.model.retention_plan import Expired, GroupPosition, Planner, Store
+from allsource.storage.model.retention_plan import Expired, GroupPosition, Planner
 
 LOOK_US = 500_000
 """How often the local log is checked for new policies."""
@@ -41,14 +43,6 @@ REST_S = 0.006
 """A background round rests this long after each slice of work."""
 BATCH = 64
 """The most truncations in flight."""
-
-
-class Replicas(Protocol):
-    """The part of `Replica` that retention needs."""
-
-    def commit_index(self, partition: int) -> int: ...
-
-    def is_leader(self, partition: int) -> bool: ...
 
 
 class Hold(NamedTuple):
@@ -73,8 +67,8 @@ class Retention:
 
     def __init__(
         self,
-        storage: Store,
-        replicas: Replicas,
+        storage: Storage,
+        replicas: Replica,
         hosted: Mapping[int, object],
         submit: SubmitOwn,
         *,

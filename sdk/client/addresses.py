@@ -26,11 +26,6 @@ def read_address(text: str) -> Address:
     )
 
 
-def written_address(host: str, port: int) -> str:
-    """The text that `read_address` parses."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def members_in(view: Mapping[str, Any]) -> dict[str, Address]:
     """The node addresses in a response of `GET /v1/cluster`. Invalid entries are skipped."""
     found: dict[str, Address] = {}

@@ -30,6 +30,7 @@ from allsource.storage.model.append import (
     AppendPart,
     AppendRequest,
     append_parts,
+    as_marks,
     check_expected_tag,
     check_marks,
 )
@@ -169,15 +170,9 @@ def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:
     """The marks that an append moves."""
     if isinstance(marks, str | bytes) or not isinstance(marks, Iterable):
         raise InvalidRequest(f"marks must be a list of Mark, not {shown(marks)}")
-    found = []
-    for number, mark in enumerate(marks):
-        if not isinstance(mark, tuple | list) or len(mark) != 3:
-            raise InvalidRequest(
-                f"marks[{number}] must be a Mark, or (name, position, generation), not {shown(mark)}"
-            )
-        found.append(Mark(*mark))
+    found = as_marks(marks)
     check_marks(found)
-    return tuple(found)
+    return found
 
 
 # -- reading

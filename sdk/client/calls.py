@@ -38,6 +38,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     TagPage,
 )
+from allsource.storage.model.append import settles
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -167,7 +168,7 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
         case WrongExpectedVersion() | WrongExpectedTag() | MarkRefused():
             return (
                 RetryAction.SETTLE
-                if not call.may_have_happened or settles(call.request, error)
+                if not call.may_have_happened or settles(error, call.request)
                 else RetryAction.LATER
             )
         case _:
@@ -178,22 +179,6 @@ def asked_to_wait_s(error: AllsourceError) -> float:
     """The delay that a node requested before a retry; 0 if it requested none."""
     wait_ms = error.details.get("retry_after_ms")
     return wait_ms / 1000 if isinstance(wait_ms, int | float) else 0.0
-
-
-def settles(request: Request, error: WrongExpectedVersion | WrongExpectedTag | MarkRefused) -> bool:
-    """Whether the rejection of an append proves that no earlier attempt has committed or still can.
-
-    A committed attempt would have been recognized by its event ids. For an attempt still in flight:
-    versions, tag numbers and marks only grow, so a value past the expected one stays past it. A stream
-    below the expected version may still reach it, and then accept a delayed attempt. An append of marks
-    alone has no ids, so its rejection does not show whether it moved them before another writer did.
-    """
-    if isinstance(error, MarkRefused):
-        return isinstance(request, AppendRequest) and bool(request.parts)
-    expected, actual = error.details.get("expected"), error.details.get("actual")
-    if expected == "no_stream":
-        expected = 0
-    return isinstance(expected, int) and isinstance(actual, int) and actual > expected
 
 
 def error_at_deadline(call: Call, unreachable: str = "") -> AllsourceError:

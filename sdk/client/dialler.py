@@ -11,11 +11,11 @@ import random
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 
-from allsource.client.addresses import written_address
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected, Listener, NodeConnection
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.sockets.dialling import LIMIT_S, Dialling, DialOptions, reason_of
+from allsource.config.addresses import written_address
 
 CONNECT_TIMEOUT_S = 1.0
 """How long a TCP connect may take before another is started beside it."""

@@ -11,13 +11,13 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from allsource.client.addresses import written_address
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected
 from allsource.client.dialler import Dialler
 from allsource.client.errors import ConnectionRefused
 from allsource.client.same_cluster import TwoClusters
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.config.addresses import written_address
 from allsource.config.text_file import is_quoted, padding_of
 from allsource.storage.model.errors import AllsourceError, Unavailable
 

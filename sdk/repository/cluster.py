@@ -29,7 +29,7 @@ from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead
 from allsource.storage.model.partition import EntityId
-from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
+from allsource.storage.subscriptions.subscription import Feed
 
 
 class ClusterRepository(EventStreamRepository):
@@ -146,34 +146,9 @@ class ClusterRepository(EventStreamRepository):
         found = await self._link.read_mark(partition, name)
         return MarkAt(found.position, found.generation, found.index, 0) if found.index else None
 
-    def subscribe(
-        self,
-        *,
-        stream: str | None = None,
-        tag: str | None = None,
-        partition: int | None = None,
-        prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        after: str = "",
-        start: Start = "beginning",
-        on_deleted: OnDeleted = "skip",
-        notices: bool = False,
-    ) -> Subscription:
-        """See `EventStreamRepository.subscribe`. Any replica can serve it, so it survives a node
-        failure."""
-        return self._link.subscribe(
-            stream=stream,
-            tag=tag,
-            partition=partition,
-            prefix=prefix,
-            types=types,
-            not_types=not_types,
-            after=after,
-            start=start,
-            on_deleted=on_deleted,
-            notices=notices,
-        )
+    def _feed(self, prefix: str) -> Feed:
+        """Any replica can serve a subscription, so it survives a node failure."""
+        return self._link.feed(prefix)
 
     # -- copies
 

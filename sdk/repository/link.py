@@ -15,6 +15,7 @@ from allsource.cluster.protocol.subscriptions import Page, newest_of
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.events import Event
+from allsource.storage.subscriptions.subscription import Feed
 
 
 class Link(Client):
@@ -29,6 +30,10 @@ class Link(Client):
     def founding_id(self) -> str:
         """The founding id of the cluster; empty until a node has told it."""
         return self._cluster.founding_id
+
+    def feed(self, prefix: str) -> Feed:
+        """The source of a subscription to streams with this prefix."""
+        return self._feed.among(prefix)
 
     async def send(self, request: AppendRequest, partition: int) -> AppendResult:
         """Send an append that is already validated."""

@@ -20,9 +20,9 @@ from allsource.cluster.protocol.requests import (
     Result,
     parse_token,
 )
-from allsource.node.participation import Submit
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import Reply, Source
+from allsource.node.requests.internal import Submit
 from allsource.node.requests.service import partition_of_read
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Unavailable

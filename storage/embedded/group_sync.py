@@ -12,25 +12,16 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from time import monotonic_ns
-from typing import Protocol
 
 from allsource.storage.files.sync_thread import SyncThread
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import OutcomeUnknown
-
-
-class Syncable(Protocol):
-    """The part of `Storage` that `GroupSync` needs."""
-
-    @property
-    def sync_is_short(self) -> bool: ...
-
-    def sync(self) -> None: ...
 
 
 class GroupSync:
     """Batches sync requests. It is bound to the event loop that creates it, and must be closed."""
 
-    def __init__(self, storage: Syncable) -> None:
+    def __init__(self, storage: Storage) -> None:
         self._loop = asyncio.get_running_loop()
         self._sync_now = storage.sync if storage.sync_is_short else None
         self._number = 0

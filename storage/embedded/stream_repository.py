@@ -81,7 +81,7 @@ from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import Track, selection_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Tracks
-from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
+from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Start, Subscription
 
 _PAGE_EVENTS = 100
 """The page size of iterators. `read_all` holds one page for each partition."""
@@ -495,9 +495,13 @@ class EventStreamRepository(ABC):
         selection = selection_of(
             stream, tag, partition, prefix, types, not_types, types_max=None, notices=notices
         )
-        tracks = Tracks(lambda: self.partition_count, self._read_track, self._newest, self._lineage)
-        feed = RepositoryFeed(tracks, self._news, self._look_every_s)
+        feed = self._feed(selection.prefix)
         return Subscription(feed, selection, after=after, start=start, on_deleted=on_deleted)
+
+    def _feed(self, prefix: str) -> Feed:
+        """The source of a subscription to streams with this prefix."""
+        tracks = Tracks(lambda: self.partition_count, self._read_track, self._newest, self._lineage)
+        return RepositoryFeed(tracks, self._news, self._look_every_s)
 
     async def _read_track(
         self, track: Track, first: int | None, most: int, backward: bool = False

@@ -53,6 +53,7 @@ from allsource.storage.model.chunks import (
 from allsource.storage.model.deletions import TYPES, Deletion, DeletionState, applied, command_in, mark_name
 from allsource.storage.model.entry import Append, Mark, NewAppend, Part, Place, StoredAppend, chunk_heads
 from allsource.storage.model.errors import (
+    AllsourceError,
     EventIdConflict,
     InvalidRequest,
     MarkRefused,
@@ -211,6 +212,13 @@ def append_request(
 ) -> AppendRequest:
     """Build a request from a caller's values. Raises `InvalidRequest`. See `append_parts`."""
     parts = append_parts(argument, appends, compress=compress)
+    return AppendRequest(
+        tuple(parts), ANY if expected_tag is None else expected_tag, as_marks(marks), partition
+    )
+
+
+def as_marks(marks: Iterable[object]) -> tuple[Mark, ...]:
+    """Convert a caller's values to marks, whose fields `check_marks` validates. Raises `InvalidRequest`."""
     moved = []
     for number, mark in enumerate(marks):
         if not isinstance(mark, tuple | list) or len(mark) != 3:
@@ -218,9 +226,7 @@ def append_request(
                 f"marks[{number}] must be a Mark, or (name, position, generation), not {shown(mark)}"
             )
         moved.append(Mark(*mark))
-    return AppendRequest(
-        tuple(parts), ANY if expected_tag is None else expected_tag, tuple(moved), partition
-    )
+    return tuple(moved)
 
 
 def deletion_request(command: Deletion, event_id: bytes, partition_count: int) -> AppendRequest:
@@ -684,3 +690,21 @@ def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> di
     for stream, chunks in zip(streams, content, strict=True):
         found.setdefault(stream, []).extend(chunks)
     return found
+
+
+def settles(error: AllsourceError, request: object) -> bool:
+    """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
+
+    A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
+    or tag number that has been passed, moves a mark backward, or uses ids that belong to other content. An
+    attempt that did succeed is recognized by its event ids before any other check. The exception is an
+    append of marks only: it has no ids, and its mark may have advanced since.
+    """
+    if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
+        expected, actual = error.details.get("expected"), error.details.get("actual")
+        if expected == "no_stream":
+            expected = 0
+        return isinstance(expected, int) and isinstance(actual, int) and expected < actual
+    if isinstance(error, MarkRefused):
+        return isinstance(request, AppendRequest) and bool(request.parts)
+    return isinstance(error, EventIdConflict)

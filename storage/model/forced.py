@@ -81,6 +81,11 @@ def own_events(
     chunks = pack_events(events, compress=False)
     types = tuple(dict.fromkeys(event.type for event in events))
     part = Part(stream, first_version, len(events), events[0].id, 0, types, chunk_heads(chunks))
+    return committed_append(state, NewAppend(Append((part,), ()), tuple(chunk.data for chunk in chunks)))
+
+
+def committed_append(state: PartitionState, append: NewAppend) -> PartitionWrite:
+    """Return the write that appends and commits one entry, in a log that no node has open."""
     entry = make_entry(
         partition=state.partition,
         index=state.last_index + 1,
@@ -88,6 +93,6 @@ def own_events(
         kind=EVENTS,
         first_position=state.next_position,
         timestamp_us=state.last_timestamp_us,
-        appends=[NewAppend(Append((part,), ()), tuple(chunk.data for chunk in chunks))],
+        appends=[append],
     )
     return PartitionWrite(state.partition, state.hard._replace(commit=entry.index), None, [entry])

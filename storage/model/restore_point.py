@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.entry import EVENTS, Append, Entry, Mark, NewAppend, make_entry
+from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
+from allsource.storage.model.forced import committed_append
 from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark
 from allsource.storage.model.log import PartitionState, PartitionWrite
 
@@ -163,13 +164,4 @@ class GroupRewind:
 
 def moving_marks(state: PartitionState, marks: tuple[Mark, ...]) -> PartitionWrite:
     """The write that appends and commits these marks, in a log that no node has open."""
-    entry = make_entry(
-        partition=state.partition,
-        index=state.last_index + 1,
-        term=state.last_term,
-        kind=EVENTS,
-        first_position=state.next_position,
-        timestamp_us=state.last_timestamp_us,
-        appends=[NewAppend(Append((), marks), ())],
-    )
-    return PartitionWrite(state.partition, state.hard._replace(commit=entry.index), None, [entry])
+    return committed_append(state, NewAppend(Append((), marks), ()))

@@ -11,7 +11,7 @@ paused. An `exact` round does not wait.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import Deletion, state_at, truncation
@@ -27,14 +27,6 @@ DELAY_MAX_US = 3_600_000_000
 """The longest that a round postpones expired events, or waits after the last append."""
 PAUSE_MIN_US = 2_000_000
 _STREAMS_AT_ONCE = 128
-
-
-class Store(Log, Protocol):
-    """The part of `Storage` that planning needs."""
-
-    def streams(
-        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
-    ) -> list[tuple[str, StreamHead]]: ...
 
 
 class GroupPosition(NamedTuple):
@@ -83,7 +75,7 @@ class Planner:
     """Plans the rounds for one set of policies. Create another when the policies change, or when the store
     drops a partition."""
 
-    def __init__(self, store: Store, policies: Policies) -> None:
+    def __init__(self, store: Log, policies: Policies) -> None:
         self.policies = policies
         self._store = store
         self._sizes = {one.prefix: PrefixSize(store, policies, one) for one in policies if one.size}
@@ -178,7 +170,7 @@ def is_age_due(age_us: int, oldest_us: int, newest_us: int, now_us: int) -> bool
 class _Stream:
     """The versions of a stream from its first live one to its last committed one."""
 
-    def __init__(self, store: Store, partition: int, name: str, head: StreamHead, bound: int) -> None:
+    def __init__(self, store: Log, partition: int, name: str, head: StreamHead, bound: int) -> None:
         self._store = store
         self._partition = partition
         self._name = name

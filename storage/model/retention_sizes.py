@@ -15,7 +15,7 @@ from typing import Protocol
 
 from allsource.storage.model.deletions import DeletionView, Records, record_in
 from allsource.storage.model.entry import Entry
-from allsource.storage.model.log import StreamSlice
+from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for
 
@@ -25,7 +25,7 @@ _SEGMENTS = 32
 
 
 class Log(Records, Protocol):
-    """The part of `Storage` that measuring needs."""
+    """The part of `Storage` that retention and scavenging read."""
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
 
@@ -34,6 +34,10 @@ class Log(Records, Protocol):
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]: ...
+
+    def streams(
+        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
+    ) -> list[tuple[str, StreamHead]]: ...
 
 
 @dataclass(slots=True)

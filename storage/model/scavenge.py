@@ -28,7 +28,6 @@ from allsource.storage.model.deletions import (
     INTACT,
     DeletionState,
     DeletionView,
-    Records,
     record_in,
     state_at,
 )
@@ -50,6 +49,7 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.log import StreamSlice, progress_key
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
+from allsource.storage.model.retention_sizes import Log
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
@@ -60,14 +60,8 @@ _INDEXES_MAX = 100_000
 collecting saves rewriting it once for each."""
 
 
-class Store(Records, Protocol):
+class Store(Log, Protocol):
     """The part of `Storage` that scavenging needs."""
-
-    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
-
-    def slices(
-        self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
-    ) -> list[StreamSlice]: ...
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None: ...
 

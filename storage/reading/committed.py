@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.reading.runs import Axis, Slices, StreamAxis
+from allsource.storage.reading.runs import Axis, StreamAxis
 
 
-def info_of(log: Slices, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:
+def info_of(log: Storage, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:
     """A stream's metadata as of log index `bound`, or None if it had no events then. `head` is its newest
     head, committed or not."""
     if head.index <= bound:

@@ -15,8 +15,8 @@ a change of leader invalidates the cache.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
+from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.recent import Doorkeeper, Recent
 
@@ -28,17 +28,11 @@ KEPT_AFTER_A_READ = 16
 """How many new entries of a partition are cached after each read of that partition."""
 
 
-class Store(Protocol):
-    """The part of `Storage` that the cache fetches from."""
-
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
-
-
 class RecentEntries:
     """A read-through cache of committed entries, keyed by partition and log index. With a `bytes_max` of 0,
     it keeps none."""
 
-    def __init__(self, store: Store, bytes_max: int = ENTRIES_BYTES_MAX) -> None:
+    def __init__(self, store: Storage, bytes_max: int = ENTRIES_BYTES_MAX) -> None:
         self._store = store
         self.fetched_bytes = 0
         """Total memory of all entries ever fetched from storage."""

@@ -7,14 +7,13 @@ exposes uncommitted entries (see `committed`).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 from allsource.config.schema import Limits
+from allsource.storage.interface import Storage
 from allsource.storage.model.answers import Removals, StreamInfo
-from allsource.storage.model.deletions import INTACT, DeletionView, DeletionViews, Records, listed
+from allsource.storage.model.deletions import INTACT, DeletionView, DeletionViews, listed
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
-from allsource.storage.model.log import StreamHead, TagHead
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import (
     Page,
@@ -28,30 +27,19 @@ from allsource.storage.model.pages import (
     removals_summary,
 )
 from allsource.storage.model.partition import OWN, POLICY_STREAM
-from allsource.storage.reading import scans
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 from allsource.storage.reading.rereads import Rereads
-from allsource.storage.reading.runs import Axis, RunsOfPage, Slices, StreamAxis, TagAxis
+from allsource.storage.reading.runs import Axis, RunsOfPage, StreamAxis, TagAxis
 from allsource.storage.reading.scans import Scan
-
-
-class Log(scans.Log, Slices, Records, Protocol):
-    """The part of `Storage` that reads need."""
-
-    def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
-
-    def streams(
-        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
-    ) -> list[tuple[str, StreamHead]]: ...
 
 
 class LogReader:
     """Executes reads against storage. `limits` cap every page, whatever the caller asks for. `entries` is
     the cache in front of `log`."""
 
-    def __init__(self, log: Log, entries: RecentEntries, limits: Limits) -> None:
+    def __init__(self, log: Storage, entries: RecentEntries, limits: Limits) -> None:
         self._log = log
         self._entries = entries
         self._limits = limits

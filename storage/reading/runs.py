@@ -16,9 +16,9 @@ deleted or erased data are returned without it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Protocol
 
 from allsource.config.schema import Limits
+from allsource.storage.interface import Storage
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
 from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart, is_filler
 from allsource.storage.model.errors import Corrupt
@@ -41,41 +41,25 @@ _SLICES_AT_FIRST = 16
 _ENTRIES_AT_FIRST = 4
 
 
-class Slices(Protocol):
-    """The part of `Storage` that axes read."""
-
-    def slices(
-        self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
-    ) -> list[StreamSlice]: ...
-
-    def tag_slices(
-        self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
-    ) -> list[TagSlice]: ...
-
-
-class Axis(Protocol):
+class Axis:
     """A gapless sequence of events numbered from 1: those of a stream, or of a tag."""
 
-    name: str
+    def __init__(self, log: Storage, partition: int, name: str) -> None:
+        self._log = log
+        self._partition = partition
+        self.name = name
 
     def slices(self, number: int, *, forward: bool, slices_max: int) -> Sequence[StreamSlice | TagSlice]:
         """The slices that hold the events, forward or backward from `number` (`Storage.slices`)."""
-        ...
+        raise NotImplementedError
 
     def first_of(self, part: Part) -> int:
         """The number of a part's first event, or 0 if the part is not on this axis."""
-        ...
+        raise NotImplementedError
 
 
-class StreamAxis:
+class StreamAxis(Axis):
     """A stream's events, by version."""
-
-    __slots__ = ("_log", "_partition", "name")
-
-    def __init__(self, log: Slices, partition: int, stream: str) -> None:
-        self._log = log
-        self._partition = partition
-        self.name = stream
 
     def slices(self, number: int, *, forward: bool, slices_max: int) -> list[StreamSlice]:
         return self._log.slices(self._partition, self.name, number, forward=forward, slices_max=slices_max)
@@ -84,15 +68,8 @@ class StreamAxis:
         return part.first_version if part.stream == self.name else 0
 
 
-class TagAxis:
+class TagAxis(Axis):
     """The events of all streams with a tag, by number."""
-
-    __slots__ = ("_log", "_partition", "name")
-
-    def __init__(self, log: Slices, partition: int, tag: str) -> None:
-        self._log = log
-        self._partition = partition
-        self.name = tag
 
     def slices(self, number: int, *, forward: bool, slices_max: int) -> list[TagSlice]:
         return self._log.tag_slices(

@@ -7,8 +7,7 @@ the range ends the read.
 
 from __future__ import annotations
 
-from typing import Protocol
-
+from allsource.storage.interface import Storage
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.runs import RunsOfPage
@@ -21,21 +20,13 @@ _ENTRIES_AT_ONCE = 256
 """Entries per fetch when the filter may exclude most of them."""
 
 
-class Log(Protocol):
-    """The part of `Storage` that scans need."""
-
-    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
-
-    def index_of_position(self, partition: int, position: int) -> int | None: ...
-
-
 class Scan:
     """One scan, which fills `page` with events committed up to log index `bound` and appended between
     `since_us` and `until_us`, inclusive. A time of 0 means no limit."""
 
     def __init__(
         self,
-        log: Log,
+        log: Storage,
         entries: RecentEntries,
         page: RunsOfPage,
         *,

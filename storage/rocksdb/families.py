@@ -78,19 +78,12 @@ class OneFamilyBatch:
             self.batch.put(key, value, self._copy)
 
 
-class MirroredBatch:
+class MirroredBatch(OneFamilyBatch):
     """A `WriteBatch` wrapper that applies one family's changes to its copy too. Pass `batch` to RocksDB."""
-
-    def __init__(self, source: Any, copy: Any) -> None:
-        """`source` and `copy` are column family handles."""
-        self.batch = WriteBatch(raw_mode=True)
-        self._source = source
-        self._copy = copy
 
     def put(self, key: bytes, value: bytes, handle: Any) -> None:
         self.batch.put(key, value, handle)
-        if handle is self._source:
-            self.batch.put(key, value, self._copy)
+        super().put(key, value, handle)
 
     def delete(self, key: bytes, handle: Any) -> None:
         self.batch.delete(key, handle)

@@ -22,11 +22,11 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Protocol
 
 from rocksdict import DbClosedError, WriteBatch
 
 from allsource.storage.files.directory import DataDirectory
+from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, indexes_of
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 from allsource.storage.model.recent import Recent
@@ -44,19 +44,11 @@ _REBUILD_STEP_BYTES = 4 << 20
 _log = logging.getLogger("allsource.storage")
 
 
-class Log(Protocol):
-    """The part of `Storage` that copies are made from."""
-
-    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
-
-    def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]: ...
-
-
 class Damage:
     """Tracks the column families with corrupt files, and disables their compaction until they are
     repaired."""
 
-    def __init__(self, database: Database, directory: DataDirectory, log: Log, partitions: int) -> None:
+    def __init__(self, database: Database, directory: DataDirectory, log: Storage, partitions: int) -> None:
         """If the directory is suspect, the database must have been opened with compaction disabled.
         `partitions` is the number of logs."""
         self._database = database
@@ -124,7 +116,7 @@ def indexes_to_rebuild(path: Path, options: RocksOptions, fault: Corrupt) -> lis
 
 
 def rebuild_indexes(
-    database: Database, families: Iterable[str], log: Log, partitions: int, sync: Callable[[], None]
+    database: Database, families: Iterable[str], log: Storage, partitions: int, sync: Callable[[], None]
 ) -> None:
     """Rebuild these indexes from the log, without pauses."""
     for family in families:
@@ -162,7 +154,7 @@ class Copying:
     a corrupt index never costs a partition.
     """
 
-    def __init__(self, database: Database, family: str, log: Log, partitions: int) -> None:
+    def __init__(self, database: Database, family: str, log: Storage, partitions: int) -> None:
         self.family = family
         self._database = database
         self._log = log

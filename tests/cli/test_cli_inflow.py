@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Record, Splitter
 from allsource.cli.transfer import source as inflow
-from allsource.cli.transfer.source import ReadAhead, Source, text_of
+from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.client import InvalidRequest, TooLarge
 from tests.json_values import JSON_VALUES
 
 PATIENCE_S = 60.0
 
 
-def read(source: Source) -> bytes:
+def read(source: io.BufferedIOBase) -> bytes:
     news = threading.Event()
     flow = ReadAhead(text_of(source), news.set)
     found = b""

@@ -16,7 +16,7 @@ keeps the polling rate low.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable
 from typing import Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
@@ -26,6 +26,7 @@ from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
 from allsource.storage.model.partition import DELETIONS, tag_of
 from allsource.storage.reading.filters import subject_of
+from allsource.storage.reading.reader import LogReader
 
 WATCHERS_MAX = 50_000
 """The most long polls on a node. It is below the limit on requests in flight, to leave capacity for
@@ -63,12 +64,6 @@ class Core(Protocol):
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
 
-class Pages(Protocol):
-    """The part of `pages.Pages` that long polls use."""
-
-    def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]: ...
-
-
 class LongPolls:
     """The long polls waiting on this node. `ready` receives each read that is due a response, with the
     highest log index that it may see."""
@@ -76,7 +71,7 @@ class LongPolls:
     def __init__(
         self,
         core: Core,
-        pages: Pages,
+        pages: LogReader,
         *,
         ready: Callable[[RequestContext, int], None],
         now_us: Callable[[], int],

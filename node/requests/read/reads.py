@@ -47,7 +47,7 @@ from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext, Source, Stage
 from allsource.node.requests.faults import OnFault, not_expected
-from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
+from allsource.node.requests.read.long_polls import BYTES_MAX, Core, LongPolls
 from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.errors import (
@@ -72,20 +72,14 @@ BEHIND_MAX = 8192
 """The most local reads that may wait for entries that this node has not received."""
 
 
-class Confirmer(Protocol):
+class Confirmer(Core, Protocol):
     """The part of the core that reads use."""
 
     def read(self, partition: int, context: object, min_index: int) -> None: ...
 
-    def commit_index(self, partition: int) -> int: ...
-
-    def leader_commit(self, partition: int) -> int: ...
-
     def is_complete(self, partition: int, commit: int) -> bool: ...
 
     def lineage(self, partition: int) -> Lineage: ...
-
-    def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
 
 class Barrier(Protocol):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol, TypeVar
 
-from allsource.cluster.membership.router import HERE, Decision, Forward
+from allsource.cluster.membership.router import HERE, Forward, RequestRouter
 from allsource.cluster.protocol.requests import OnBehalf, PassOn, Request, Result
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
@@ -55,23 +55,13 @@ class Peers(Protocol):
     ) -> None: ...
 
 
-class Router(Protocol):
-    """The part of `RequestRouter` that forwarding uses."""
-
-    def route(self, partition: int) -> Decision: ...
-
-    def may_answer(self, peer: str) -> bool: ...
-
-    def could_not_pass_on(self, partition: int, peer: str) -> None: ...
-
-
 class Forwarding:
     """The requests in flight to peers. `retry` receives those whose attempt ended without a response."""
 
     def __init__(
         self,
         peers: Peers,
-        router: Router,
+        router: RequestRouter,
         instruments: Instruments,
         now_us: Callable[[], int],
         retry: Callable[[RequestContext], None],

@@ -23,12 +23,12 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.write.log_view import Indexes, LogView
+from allsource.node.requests.write.log_view import LogView
 from allsource.node.requests.write.pending import PendingAppends, Proposed, size_in_record
 from allsource.node.requests.write.responder import Confirmer, Responder
 from allsource.node.requests.write.service_rate import ServiceRate
 from allsource.node.requests.write.tag_quota import LIMIT, counted
-from allsource.storage.interface import Refusal
+from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.append import (
     DuplicateIds,
     ExpectationFailed,
@@ -92,12 +92,6 @@ class Proposer(Confirmer, Protocol):
     def read(self, partition: int, context: object, min_index: int) -> None: ...
 
 
-class Store(Indexes, Protocol):
-    """The part of `Storage` that the write path reads."""
-
-    def pressure(self) -> Refusal | None: ...
-
-
 class Batcher:
     """Decides appends and proposes them in batches.
 
@@ -109,7 +103,7 @@ class Batcher:
     def __init__(
         self,
         core: Proposer,
-        store: Store,
+        store: Storage,
         entries: RecentEntries,
         queue: LockFreeEventQueue[RequestContext],
         limits: Limits,

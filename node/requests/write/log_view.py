@@ -6,26 +6,17 @@ decided but not yet proposed, because a second append is ordered after the first
 
 from __future__ import annotations
 
-from typing import Protocol
-
+from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import PLAIN, Chunk
-from allsource.storage.model.deletions import DeletionState, Records, head_of, record_in, state_at
+from allsource.storage.model.deletions import DeletionState, head_of, record_in, state_at
 from allsource.storage.model.entry import Entry, NewAppend, Place
-from allsource.storage.model.log import MarkAt, TagHead
+from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags and
 marks."""
-
-
-class Indexes(Records, Protocol):
-    """The part of `Storage` that a view reads."""
-
-    def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None: ...
-
-    def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
 
 
 class LogView:
@@ -39,7 +30,7 @@ class LogView:
 
     __slots__ = ("_deletions", "_heads", "_ids", "_indexes", "_is_ahead", "_marks", "_tags", "partition")
 
-    def __init__(self, indexes: Indexes, partition: int) -> None:
+    def __init__(self, indexes: Storage, partition: int) -> None:
         self.partition = partition
         self._indexes = indexes
         self._heads: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)

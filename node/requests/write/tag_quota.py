@@ -8,20 +8,13 @@ counted, starting with their first append under the quota.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Protocol
 
+from allsource.storage.model.append import Log
 from allsource.storage.model.entry import Append, Mark, NewAppend
 from allsource.storage.model.errors import AccessDenied
-from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import OWN, STREAM_ID_BYTES_MAX, tag_of
 
 LIMIT = "tag_bytes"
-
-
-class Marks(Protocol):
-    """The part of `LogView` that the quota check reads."""
-
-    def mark(self, name: str) -> MarkAt | None: ...
 
 
 def mark_of(user: str, tag: str) -> str:
@@ -32,7 +25,7 @@ def mark_of(user: str, tag: str) -> str:
     return f"{OWN}stored/{blake2b(name.encode(), digest_size=16).hexdigest()}"
 
 
-def counted(new: NewAppend, user: str, bytes_max: int, marks: Marks) -> NewAppend:
+def counted(new: NewAppend, user: str, bytes_max: int, marks: Log) -> NewAppend:
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
     exceed `bytes_max`."""
     added: dict[str, int] = {}

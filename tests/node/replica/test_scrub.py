@@ -18,10 +18,9 @@ from allsource.node.replica.scrub import (
     REPAIR_BYTES_PER_S,
     TURN_BYTES,
     Scrub,
-    Store,
 )
 from allsource.storage.files.directory import claim_existing
-from allsource.storage.interface import Checked
+from allsource.storage.interface import Checked, Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
@@ -42,7 +41,7 @@ RATE = 1 << 20
 class Bench:
     """A scrub whose pauses are ended by the test."""
 
-    def __init__(self, storage: Store, partitions: int = 4, rate: int = RATE) -> None:
+    def __init__(self, storage: Storage, partitions: int = 4, rate: int = RATE) -> None:
         self.now_s = 1_700_000_000.0
         self.found: list[int] = []
         self.hosted = set(range(partitions))
