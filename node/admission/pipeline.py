@@ -24,23 +24,15 @@ from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.context import Source
+from allsource.node.requests.internal import Submit
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded, Rejected
 
 
 class Service(Protocol):
     """What a port needs from the node."""
 
-    def submit(
-        self,
-        request: Request,
-        *,
-        timeout_ms: int,
-        forwarded: bool,
-        reply: Reply,
-        source: Source | None = None,
-        user: str = "",
-    ) -> None:
-        """Call `reply` exactly once, within `timeout_ms`, possibly before returning (`Service.submit`)."""
+    @property
+    def submit(self) -> Submit: ...
 
 
 class Admission:
@@ -138,29 +130,37 @@ class UserAdmission:
         """Wait for a slot, and then `Admission.submit`. A request that will be denied does not wait.
         `check_again` raises `Rejected` if the caller's credential was revoked in the meantime."""
         admission, user, origin = self._admission, self._user, self._origin
+        slots = 0
+
+        def release() -> None:
+            nonlocal slots
+            held, slots = slots, 0
+            self.release_slots(held)
+
+        def answered(outcome: Result | AllsourceError) -> None:
+            release()
+            reply(outcome)
+
         try:
             if self.allows(request):
                 timeout_ms = await self._queue.turn(request, timeout_ms)
-                reply = self._releasing(reply)
+                slots = 1
                 check_again()
         except (Overloaded, Rejected) as error:
             if isinstance(error, Overloaded):
                 admission.refused(error)
-            admission.audited(user, origin, request, reply)(error)
-        else:
-            admission.submit(self._service, user, origin, request, timeout_ms, reply, source)
+            admission.audited(user, origin, request, answered)(error)
+            return
+        try:
+            admission.submit(self._service, user, origin, request, timeout_ms, answered, source)
+        except Exception:  # the service may or may not reply
+            release()
+            raise
 
     def release_slots(self, more: int) -> None:
         """Release `more` slots, as for requests that start a long poll. A negative number takes slots
         again."""
         self._queue.share.ended(more)
-
-    def _releasing(self, reply: Reply) -> Reply:
-        def answered(outcome: Result | AllsourceError) -> None:
-            self.release_slots(1)
-            reply(outcome)
-
-        return answered
 
 
 class _Queue:

@@ -119,6 +119,19 @@ async def test_a_rate_limited_request_releases_its_slot() -> None:
             await Asker(orders, admission).enter(append, LONG_MS, lambda _: None)
 
 
+@pytest.mark.parametrize("replies_later", [False, True])
+async def test_a_request_that_the_service_fails_on_releases_its_slot_once(replies_later: bool) -> None:
+    shares, replies = FairShares(int, int, lambda name: 1), list[Any]()
+    window = shares.of(ORDERS.name)
+    broken: Any = SimpleNamespace(submit=lambda _, reply, **__: replies.append(reply) or 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        await UserAdmission(Admission(shares), broken, ORDERS).submit(ReadStream("s"), LONG_MS, id)
+    assert window.in_flight == 0
+    if replies_later:
+        replies[0](Pong())
+        assert window.in_flight == 0
+
+
 async def test_the_service_is_told_the_user() -> None:
     assert (await user_admission().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
     with_key = User("", has_key=True)
