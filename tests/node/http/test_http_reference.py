@@ -152,7 +152,7 @@ WAITING = [
     route
     for route in ROUTES
     if route != "GET /v1"
-    and not re.search("backup/|checkpoints|scavenge|/cut|cluster/|subscribe|openapi|asyncapi", route)
+    and not re.search("backup/|checkpoints|scavenge|/cut|/me$|cluster/|subscribe|openapi|asyncapi", route)
 ]
 """The routes that use their timeout."""
 
