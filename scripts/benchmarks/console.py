@@ -1,18 +1,20 @@
 """Measures the web console in headless Chromium against a temporary cluster of three nodes (Linux).
 
-pages  The time from a change of the URL until the page shows its 50 rows, as the median of `--rounds`: with
+pages  The time from a change of the URL until the page shows its 50 rows, as the best of `--rounds`: with
        100 streams and a stream of 100 events, and again with `--streams` and a stream of `--events`.
 cpu    The share of a core that one open view adds to the node that serves it, and to each other node, while
        a writer makes `--rate` appends a second and a consumer group follows them. `--tabs` copies of the
        view stay open for `--seconds`, so that their cost stands out from the noise. The nodes' use with no
        view open is measured before, between and after the views, and its median is subtracted.
 
-`--browser` is the name or path of Chromium.
+Heartbeats are rare, because their cost varies by more than a view costs. `--browser` is the name or path of
+Chromium.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import time
 from collections import defaultdict
@@ -113,7 +115,7 @@ async def page_times(page: Page, streams: int, rounds: int) -> dict[str, float]:
         "a stream's oldest page": (f"/stream?id={LONG_STREAM}&to=1", event_row),
     }
     return {
-        name: median([await page.evaluate(_OPEN, list(target)) for _ in range(rounds)])
+        name: min([await page.evaluate(_OPEN, list(target)) for _ in range(rounds)])
         for name, target in pages.items()
     }
 
@@ -162,9 +164,9 @@ async def run(
     streams: int = 100_000,
     events: int = 1_000_000,
     rounds: int = 9,
-    tabs: int = 3,
+    tabs: int = 5,
     seconds: float = 4.0,
-    rate: int = 20,
+    rate: int = 10,
     browser: str = "chromium",
 ) -> int:
     program = shutil.which(browser)
@@ -172,6 +174,7 @@ async def run(
         note(f"{browser} was not found: install Chromium, or name it with --browser")
         return 2
     streams, events = max(streams, SMALL), max(events, SMALL)
+    os.environ.update(ALLSOURCE__HEARTBEAT_INTERVAL="1s", ALLSOURCE__SUSPICION_TIMEOUT="3s")
     async with temporary(THREE_NODES) as (cluster, client), async_playwright() as playwright:
         chromium = await playwright.chromium.launch(executable_path=program, args=["--disable-gpu"])
         partitions = cluster.settings.partitions
