@@ -47,6 +47,14 @@ def final_leaders(found: ClusterActivity) -> list[str | None]:
     return leaders
 
 
+async def recorded(cluster: Cluster) -> None:
+    """Wait until n1 has recorded the settled leaders, one loop iteration after they change."""
+    await cluster.settled()
+    await until(
+        lambda: [[one] for one in final_leaders(report(cluster))] == [*map(cluster.leaders, range(8))]
+    )
+
+
 async def test_every_node_has_the_traffic_of_the_node_that_served_it() -> None:
     async with Cluster(3) as cluster:
         [stream], [leader] = streams_in(0, 1), cluster.leaders(0)
@@ -79,10 +87,11 @@ async def test_the_clusters_own_reads_are_no_traffic() -> None:
 
 async def test_a_failover_is_recorded_also_where_the_partition_is_not_hosted() -> None:
     async with Cluster(5) as cluster:
+        await recorded(cluster)
         partition = next(p for p in range(8) if p not in cluster.members["n1"].core.groups)
         [old], before = cluster.leaders(partition), report(cluster)
         cluster.kill(old)
-        await cluster.settled()
+        await recorded(cluster)
         [new], found = cluster.leaders(partition), report(cluster, after=before.cursor)
 
     assert not found.complete
@@ -110,6 +119,7 @@ async def test_a_dead_replica_lags_by_what_it_missed() -> None:
 
 async def test_polls_with_a_cursor_add_up_to_the_whole_history() -> None:
     async with Cluster(3) as cluster:
+        await recorded(cluster)
         polls = [report(cluster)]
 
         def poll() -> ClusterActivity:
@@ -133,6 +143,7 @@ async def test_polls_with_a_cursor_add_up_to_the_whole_history() -> None:
 
 async def test_a_cursor_that_cannot_be_continued_gives_the_whole_history() -> None:
     async with Cluster(3) as cluster:
+        await recorded(cluster)
         cursor = report(cluster).cursor
         assert not report(cluster, after=cursor).complete
         for other in ("nonsense", "1700000000000", cursor + "999", report(cluster, "n2").cursor):
@@ -162,8 +173,9 @@ async def test_a_failure_to_record_does_not_stop_the_node(monkeypatch: pytest.Mo
 
 async def test_traffic_and_lag_need_the_role_ops_or_admin(tmp_path: Path) -> None:
     async with Cluster(3) as cluster:
+        await recorded(cluster)
         cluster.kill("n3")
-        await cluster.settled()
+        await recorded(cluster)
         await until(lambda: report(cluster).samples)
         app = make_app(
             ToyService(),
