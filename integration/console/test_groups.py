@@ -1,11 +1,13 @@
 """The consumer groups in the browser, with real consumers whose handlers fail on some events."""
 
 import asyncio
+import os
 import re
+import subprocess
+import sys
 from contextlib import AsyncExitStack, contextmanager, suppress
 from urllib.parse import urlencode
 
-import pytest
 from playwright.sync_api import expect
 
 from allsource.client import Backoff, Client, HandlerFailed
@@ -78,7 +80,7 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
         row = page.get_by_role("row").filter(has_text=group)
         expect(row).to_contain_text("Running")
         row.get_by_role("link", name=group).click()
-        expect(page.get_by_role("heading", level=1)).to_have_text(group)
+        expect(page.get_by_role("heading", level=1)).to_have_text(f"Group {group}")
         expect(fact(page, "Parked")).to_have_text("23")
         expect(page.get_by_role("region", name="Members")).to_contain_text("32 partitions")
 
@@ -121,7 +123,7 @@ def test_the_lag_of_a_paused_group_is_charted_across_navigation(page, cluster):
         expect(page.get_by_role("region", name="Lag by partition")).to_contain_text(
             f"in partition {partition}"
         )
-        page.get_by_role("link", name="All consumer groups").click()
+        page.get_by_role("link", name="Consumer groups").click()
         page.get_by_role("link", name="pauses").click()
         chart.press("Home")
         expect(chart).to_have_attribute("aria-valuenow", oldest)
@@ -162,7 +164,6 @@ def test_an_unknown_group_is_not_shown_as_an_idle_one(page, cluster, allowed_err
 
 def test_a_user_with_narrow_grants_gets_its_own_group(page, secured, sign_in, allowed_errors):
     sign_in(secured.add_user("biller", {"roles": ["consume"], "groups": ["narrow-billing"]}), "/groups")
-    expect(page.get_by_text("@client.consumer")).to_be_visible()
     append(secured, "narrow-1", 0)
     with (
         working(secured, "narrow-billing", "narrow-", broken={0}),
@@ -181,10 +182,28 @@ def test_a_user_with_narrow_grants_gets_its_own_group(page, secured, sign_in, al
         expect(page.get_by_role("alert")).to_contain_text("access_denied")
 
 
-@pytest.mark.parametrize(("role", "text"), [("ops", "Read only"), ("read", "no access")])
-def test_a_user_without_consume_gets_no_controls(page, secured, sign_in, role, text):
-    token = secured.add_user(f"groups-{role}", {"roles": [role]})
-    with working(secured, "watched", "watched-"):
-        sign_in(token, route("watched") if role == "ops" else "/groups")
-        expect(page.get_by_text(text)).to_be_visible()
-        expect(page.get_by_role("button", name=re.compile("Pause|Replay|Skip"))).to_have_count(0)
+def test_the_example_program_starts_a_group_that_an_operator_can_only_view(page, secured, sign_in):
+    token = secured.add_user(
+        "groups-new", {"roles": ["read"]}, {"roles": ["consume"], "groups": ["my-group"]}
+    )
+    sign_in(token, "/groups")
+    page.get_by_role("button", name="Copy the code").click()
+    code = page.evaluate("navigator.clipboard.readText()")
+    with subprocess.Popen(
+        [sys.executable, "-c", code], env={**os.environ, "ALLSOURCE_SECRET": token}
+    ) as worker:
+        try:
+            page.get_by_role("link", name="my-group").click()
+            expect(fact(page, "Status")).to_have_text("Running")
+        finally:
+            worker.kill()
+
+    page.get_by_role("button", name="Sign out").click()
+    sign_in(secured.add_user("groups-ops", {"roles": ["ops"]}), route("my-group"))
+    expect(page.get_by_text("Read only")).to_be_visible()
+    expect(page.get_by_role("button", name=re.compile("Pause|Replay|Skip"))).to_have_count(0)
+
+
+def test_a_user_without_a_grant_on_groups_is_told_what_is_missing(page, secured, sign_in):
+    sign_in(secured.add_user("groups-reader", {"roles": ["read"]}), "/groups")
+    expect(page.get_by_role("main")).to_contain_text("needs the role consume or ops")

@@ -50,9 +50,11 @@ export function controlsOf(id, onChange) {
 
     function explain() {
       const [first, last] = [Number(input.min), input.valueAsNumber];
-      const span = first === last ? `position ${count(last)}` : `positions ${count(first)} to ${count(last)}`;
+      const events = first === last
+        ? `the event at position ${count(last)}`
+        : `the ${count(last - first + 1)} events of all streams at positions ${count(first)} to ${count(last)}`;
       update(effect, input.validity.valid
-        ? ["The group will ", h("strong", null, `never handle ${plural(last - first + 1, "event")}`), `: ${span} of partition ${select.value}, in any stream.`]
+        ? ["The group will ", h("strong", null, "never handle"), ` ${events} of partition ${select.value}.`]
         : `Enter a position from ${count(first)} to ${count(Number(input.max))}.`);
     }
 
@@ -74,7 +76,7 @@ export function controlsOf(id, onChange) {
       button("Replay all…", () => replay(), { disabled: !group.parked }),
       h("p", null, "The handler gets the parked events again. Fix the cause first."),
       button("Skip…", () => skip(), { disabled: !group.lag }),
-      h("p", null, "The group moves past events of one partition and never handles them."));
+      h("p", null, "The group moves past events without handling them."));
   }
 
   return { isAllowed, replay, skip, panel, setGroup: (latest) => (group = latest) };

@@ -4,6 +4,7 @@ import { lineChart } from "../../lib/chart.js";
 import { h, name } from "../../lib/dom.js";
 import { count, plural, time } from "../../lib/format.js";
 import { go, href } from "../../lib/router.js";
+import { can } from "../../lib/session.js";
 import { button, card, empty, facts, loading, notice, page, table, update } from "../../lib/ui.js";
 import { controlsOf } from "./controls.js";
 import { parkedEvents } from "./parked.js";
@@ -41,8 +42,8 @@ export function renderGroup(root, params, signal) {
     h("div", { class: "columns" }, card("Members", members), card("Controls", buttons)),
     parked.element);
   const body = h("div", null, loading());
-  const back = h("a", { href: href("/groups") }, "All consumer groups");
-  root.append(page(name(id), { subtitle: back }, problem, body));
+  const back = h("a", { href: href("/groups") }, "Consumer groups");
+  root.append(page([h("span", { class: "muted" }, "Group"), " ", name(id)], { subtitle: back }, problem, body));
 
   const refresh = watch(async (consistency) => {
     try {
@@ -86,11 +87,17 @@ function failureNotice({ partition, position, stream, error, time: at }, control
     h("p", null,
       h("strong", null, "A worker stopped"),
       ` at ${time(at)} in partition ${partition}`,
-      position !== null && [`, at position ${count(position)}`, stream !== null && [" (", streamLink(stream), ")"]],
+      position !== null && [", at ", eventLink(partition, position), stream !== null && [" (", streamLink(stream), ")"]],
       "."),
     errorText(error));
   if (position !== null && controls.isAllowed) box.append(button("Skip this event…", () => controls.skip(partition, position)));
   return box;
+}
+
+/** A failure has no version, so only a user who may read the whole partition gets a link to its event. */
+function eventLink(partition, position) {
+  const label = `position ${count(position)}`;
+  return can("read", "*") ? h("a", { href: href("/partition", { id: partition, from: position, open: position }) }, label) : label;
 }
 
 function lagBars(partitions) {

@@ -6,6 +6,7 @@ import { count } from "../../lib/format.js";
 import { go, href } from "../../lib/router.js";
 import { can, me } from "../../lib/session.js";
 import { button, card, copyButton, empty, loading, page, table, update } from "../../lib/ui.js";
+import { program } from "../streams/snippets.js";
 import { failed, pager, statusBadge } from "./parts.js";
 import { record, watch } from "./sampling.js";
 
@@ -16,15 +17,18 @@ const COLUMNS = [
   { label: "Lag", numeric: true },
   { label: "Trend", class: "group-wide" },
   { label: "Parked", numeric: true },
-  { label: "Members", numeric: true },
+  { label: "Members", numeric: true, class: "group-wide" },
   { label: "Last error", class: "group-wide" },
 ];
 
-const EXAMPLE = `@client.consumer("billing", types=["OrderPaid"], poison="park")
-async def bill(event, context):
-    print(event.stream, event.json())
-
-await bill.run()`;
+const EXAMPLE = [
+  "",
+  '@client.consumer("my-group", poison="park")',
+  "def handle(event, context):",
+  "    print(event.stream, event.type, event.data)",
+  "",
+  "handle.run()",
+];
 
 export function renderList(root, params, signal) {
   const subtitle = "Workers that share events, with each stream handled in order.";
@@ -86,14 +90,15 @@ function sparkline(samples) {
   const points = samples.filter(([, lag]) => lag !== null);
   const [from, to] = [points[0][0], points.at(-1)[0]];
   const top = Math.max(1, ...points.map(([, lag]) => lag));
-  const place = ([time, lag]) => `${(100 - (100 * (to - time)) / (to - from || 1)).toFixed(1)},${(20 - (20 * lag) / top).toFixed(1)}`;
+  const place = ([time, lag]) => [(100 * (time - from)) / (to - from || 1), 20 - (20 * lag) / top].map((one) => one.toFixed(1));
   return svg("svg", { class: "group-sparkline", viewBox: "0 0 100 20", "aria-hidden": true },
-    svg("path", { d: `M${points.map(place).join("L")}h0` }));
+    svg("path", { d: `M${points.map(place).join("L")}H100` }));
 }
 
 function firstUse() {
+  const code = program(EXAMPLE).replace(/ +$/gm, "");
   return h("div", { class: "group-first-use" },
-    empty("No consumer groups yet", "A group appears here when its first worker starts. With an open client, this is a worker:"),
-    h("pre", { tabindex: 0 }, h("code", null, EXAMPLE)),
-    copyButton("Copy the code", () => EXAMPLE));
+    empty("No consumer groups yet", "A group appears here when its first worker starts. Set ALLSOURCE_SECRET to the client secret or a token, and run this one:"),
+    h("pre", { tabindex: 0 }, h("code", null, code)),
+    copyButton("Copy the code", () => code));
 }

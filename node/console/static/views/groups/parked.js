@@ -49,12 +49,17 @@ export function parkedEvents(id, after, controls, refresh, signal) {
 }
 
 function eventTable(events, controls) {
-  const columns = ["Event", "Type", { label: "Attempts", numeric: true }, { label: "Error", class: "group-error-cell" }];
+  const columns = [
+    "Event",
+    { label: "Type", class: "group-wide" },
+    { label: "Attempts", numeric: true, class: "group-wide" },
+    { label: "Error", class: "group-error-cell" },
+  ];
   if (controls.isAllowed) columns.push({ label: h("span", { class: "visually-hidden" }, "Actions"), class: "numeric" });
   const replay = ({ stream }) =>
     button("Replay…", () => controls.replay(stream), { "aria-label": `Replay stream ${visible(stream)}` });
   return table(columns, events.map((event) => [
-    h("span", { class: "group-event" }, streamLink(event.stream, event.version)),
+    streamLink(event.stream, event.version),
     name(event.type),
     count(event.attempts),
     event.attempts ? errorText(event.error) : h("span", { class: "muted" }, "Waits for an earlier event of its stream"),

@@ -7,7 +7,7 @@ import { get } from "../../lib/api.js";
 import { poll } from "../../lib/poll.js";
 import { cluster, me } from "../../lib/session.js";
 
-/** The pause for each read of a partition that a response took. It keeps a node near 1 % of a core. */
+/** The pause for each read of a partition that a response took. It keeps a node under 1 % of a core. */
 const PAUSE_MS_PER_READ = 12;
 const PAUSE_MS_MIN = 2000;
 const TICK_MS = 200;
