@@ -348,16 +348,13 @@ class Batcher:
     # -- batches
 
     def _join(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
-        """Add an accepted append to its partition's batch, if the partition can take appends now. That is
-        checked when the batch opens, and when it is proposed."""
+        """Add an accepted append to its partition's batch, if the partition can take appends now."""
         core, partition = self._core, context.partition
         size = size_in_record(new)
         refusal = None if self._pressure is None else _refusal_of(context, self._pressure)
         if backlog.is_open and not backlog.has_room(size) and not self._propose(backlog):
             self._retry(context)
-        elif refusal is None and (
-            backlog.is_open or (core.can_propose(partition) and core.quorum_is_up(partition))
-        ):
+        elif refusal is None and core.can_propose(partition) and core.quorum_is_up(partition):
             if not backlog.is_open:
                 backlog.index = core.next_index(partition)
                 self._open.append(backlog)
