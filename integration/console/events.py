@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
 from urllib.parse import urlencode
 
 from playwright.sync_api import expect
@@ -37,3 +42,29 @@ def rows(page):
 def expect_numbers(page, numbers):
     """The list has exactly the events with these versions, tag numbers or positions, from the top."""
     expect(rows(page).locator(".event-number")).to_have_text([f"{number:,}" for number in numbers])
+
+
+def copied(page, control):
+    """What a button copies."""
+    control.click()
+    expect(control).not_to_have_attribute("aria-busy", "true")
+    return page.evaluate("navigator.clipboard.readText()")
+
+
+@contextmanager
+def running_snippet(page, within, language, secret):
+    """The process that runs what "Copy as curl" or "Copy as Python" copies."""
+    snippet = copied(page, button(within, f"Copy as {language}").first)
+    assert secret not in snippet
+    with subprocess.Popen(
+        ["sh" if language == "curl" else sys.executable, "-c", snippet],
+        env={**os.environ, "ALLSOURCE_SECRET": secret, "no_proxy": "*"},
+        stdout=subprocess.PIPE,
+        encoding="utf-8",
+        start_new_session=True,
+    ) as process:
+        try:
+            yield process
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import select
 import threading
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -11,7 +14,7 @@ from playwright.sync_api import expect
 
 from allsource import Client, NewEvent
 from allsource.storage.model.partition import partition_of
-from integration.console.events import append, button, expect_numbers, open_view, rows
+from integration.console.events import append, button, expect_numbers, open_view, rows, running_snippet
 from integration.harness import CLIENT_SECRET, PATIENCE_S
 
 LIVE_ROWS = 500
@@ -78,6 +81,20 @@ def test_a_live_view_waits_for_a_stream_and_filters_by_type(page, cluster, allow
     expect(page.get_by_role("alert")).to_contain_text("stream_deleted")
 
 
+@pytest.mark.parametrize("language", ["curl", "Python"])
+def test_a_copied_subscription_prints_new_events(page, cluster, language):
+    stream = f"it's tailed by {language}"
+    follow(page, cluster, "prefix", stream)
+    output, deadline = b"", time.monotonic() + PATIENCE_S
+    with running_snippet(page, page, language, CLIENT_SECRET) as process:
+        while stream.encode() not in output:
+            assert process.poll() is None, output
+            assert time.monotonic() < deadline, output
+            append(cluster, stream, 1)
+            if select.select([process.stdout], [], [], 0.2)[0]:
+                output += os.read(process.stdout.fileno(), 1 << 16)
+
+
 def test_no_event_is_missing_or_doubled_when_the_serving_node_dies(page, cluster, allowed_errors):
     allowed_errors += ["net::ERR_", "status of 50[34]"]
     status = cluster.call("GET", "/v1/cluster")[1]
@@ -93,7 +110,7 @@ def test_no_event_is_missing_or_doubled_when_the_serving_node_dies(page, cluster
                 await client.append(stream, NewEvent.json("Written", version))
                 if stopped.is_set():
                     break
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(version / 1000 + 0.05)  # slows down, to outlast a busy machine
         return version
 
     tag_page, prefix_page = page.context.new_page(), page.context.new_page()

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import base64
 import json
-import os
 import re
-import subprocess
-import sys
 from urllib.parse import urlencode
 
 import pytest
 from playwright.sync_api import expect
 
-from integration.console.events import append, button, expect_numbers, link, open_view, rows, stored
+from integration.console.events import (
+    append,
+    button,
+    copied,
+    expect_numbers,
+    link,
+    open_view,
+    rows,
+    running_snippet,
+    stored,
+)
 from integration.harness import CLIENT_SECRET, PATIENCE_S
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -27,23 +34,12 @@ def append_text(cluster, stream, data, metadata="null", type="Noted"):
     assert status == 201, answer
 
 
-def copied(page, control):
-    control.click()
-    expect(control).not_to_have_attribute("aria-busy", "true")
-    return page.evaluate("navigator.clipboard.readText()")
-
-
 def run(page, within, language, secret=CLIENT_SECRET):
     """Copy a snippet and run it. Returns its output."""
-    snippet = copied(page, button(within, f"Copy as {language}").first)
-    assert secret not in snippet
-    program = ["sh"] if language == "curl" else [sys.executable, "-"]
-    environment = {**os.environ, "ALLSOURCE_SECRET": secret, "NO_PROXY": "*", "no_proxy": "*"}
-    done = subprocess.run(
-        program, input=snippet, env=environment, capture_output=True, encoding="utf-8", timeout=PATIENCE_S
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    with running_snippet(page, within, language, secret) as process:
+        output, _ = process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 0
+    return output
 
 
 def confirm(page, name, action):
@@ -194,7 +190,7 @@ def test_data_is_shown_as_stored(page, cluster):
 
 
 def test_every_name_works_and_stays_text(page, cluster, allowed_errors):
-    names = ["-", "a/b", "50%", "a+b", "#?& =", "{..}-x", "🦊 fox", "שלום-1", MARKUP]
+    names = ["-", "a/b/50%", "a+b #?&=", "{..}-x", "שלום 🦊", f"{MARKUP} named"]
     for name in names:
         append_text(
             cluster, name, json.dumps(name), json.dumps({MARKUP: "\u202e"}, ensure_ascii=False), MARKUP
@@ -316,34 +312,34 @@ def test_erase_truncate_and_delete_need_the_typed_name(page, cluster, allowed_er
 
 def test_a_user_is_offered_only_what_is_granted(page, secured, sign_in):
     """The page sends no request that is denied: a 403 would be an error in the browser's log."""
-    for stream in ("mine-1", "mine-{shared}", "single", "theirs-1"):
+    for stream in ("ours-1", "ours-{shared}", "single", "other-1"):
         append(secured, stream, 1)
     token = secured.add_user(
-        "narrow",
-        {"roles": ["read"], "streams": ["mine-*", "single"]},
-        {"roles": ["append"], "streams": ["mine-{*"]},
+        "browser",
+        {"roles": ["read"], "streams": ["ours-*", "single"]},
+        {"roles": ["append"], "streams": ["ours-{*"]},
         {"roles": ["append", "delete"], "streams": ["single"]},
     )
     sign_in(token, "/streams")
-    expect(page.get_by_label("Prefix")).to_have_value("mine-")
-    expect(page.get_by_role("table").get_by_role("link")).to_have_text(["mine-1", "mine-{shared}"])
+    expect(page.get_by_label("Prefix")).to_have_value("ours-")
+    expect(page.get_by_role("table").get_by_role("link")).to_have_text(["ours-1", "ours-{shared}"])
     expect(page.get_by_label("Tag", exact=True)).to_have_count(0)
-    page.get_by_label("Prefix").fill("theirs")
+    page.get_by_label("Prefix").fill("other")
     expect(page.get_by_text("Your grants do not cover")).to_be_visible()
     expect(link(page, "Follow live")).to_have_count(0)
 
     changes = page.get_by_role("button", name=re.compile("Append|Delete|Erase"))
     link(page, "single").click()
     expect(changes).to_have_count(3)
-    open_view(page, secured, "/stream", id="mine-{shared}", open=1)  # an append needs the tag too
+    open_view(page, secured, "/stream", id="ours-{shared}", open=1)  # an append needs the tag too
     expect(page.get_by_role("region", name="Data")).to_be_visible()
     expect(changes).to_have_count(0)
-    for route, name in [("/stream", "theirs-1"), ("/tag", "shared"), ("/partition", "0"), ("/live", "")]:
+    for route, name in [("/stream", "other-1"), ("/tag", "shared"), ("/partition", "0"), ("/live", "")]:
         open_view(page, secured, route, id=name)
         expect(page.get_by_text("Your grants do not cover")).to_be_visible()
-    link(page, "mine-").click()
+    link(page, "ours-").click()
     expect(page.get_by_role("status", name="Live view")).to_have_text("Live")
-    append(secured, "theirs-1", 1)
-    append(secured, "mine-1", 1)
-    expect(rows(page)).to_contain_text(["mine-1"])
+    append(secured, "other-1", 1)
+    append(secured, "ours-1", 1)
+    expect(rows(page)).to_contain_text(["ours-1"])
     expect_numbers(page, [2])

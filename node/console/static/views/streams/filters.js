@@ -52,7 +52,7 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
   });
   const inputs = {
     prefix: text({ value: params.get("prefix") }),
-    type: text({ value: typesText(types), placeholder: "Any, or A, B" }),
+    type: text({ value: typesText(types), placeholder: "Comma-separated" }),
     since: local(since),
     until: local(until),
     from: h("input", { type: "number", min: 1, max: 10 ** 15 - 1, value: from }),

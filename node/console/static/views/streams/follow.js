@@ -20,11 +20,11 @@ export const LIVE_ROWS = 500;
 const POLL_MS = 500;
 /** After a large response, a follower waits so long that it averages this many characters per millisecond. */
 const CHARACTERS_PER_MS = 500;
-const BATCH_MS = 1000;
+const BATCH_MS = 1500;
 /** A prefix with more events than this in one batch is skipped ahead, after a rest. */
 const BATCH_EVENTS_MAX = 2 * LIVE_ROWS;
 const BATCH_CHARACTERS_MAX = 4_000_000;
-const FLOOD_REST_MS = 5000;
+const FLOOD_REST_MS = 10_000;
 
 /**
  * Follows a stream, tag or partition: its newest page, and then a read from the next number twice a second.
@@ -41,7 +41,7 @@ export function sourceFollower(source, types, sink) {
     const page = await source.read({ ...read, types }, signal).catch(asEmptyPage);
     signal.throwIfAborted();
     if (!isFirst && page.newest < next - 1) throw restored();
-    if (!isFirst && page.deleted) sink.deleted(page.deleted);
+    if (page.deleted) sink.deleted(page.deleted);
     sink.add(isFirst ? page.events.reverse() : page.events);
     next = isFirst ? page.newest + 1 : (page.next ?? page.newest + 1);
     const lowest = page.newest - LIVE_ROWS + 1;
@@ -56,7 +56,7 @@ export function sourceFollower(source, types, sink) {
   function asEmptyPage(error) {
     if (error.code !== "not_found") throw error;
     const newest = error.details.deleted_at ?? 0;
-    return { events: [], next: null, newest, deleted: Math.max(0, newest + 1 - next), size: 0 };
+    return { events: [], next: null, newest, deleted: Math.max(0, newest + 1 - (next ?? 1)), size: 0 };
   }
 
   return (paused) => {
@@ -82,7 +82,7 @@ function restored() {
 }
 
 /**
- * Follows all streams with a prefix, from now on. Once a second it subscribes after its cursor, and disconnects
+ * Follows all streams with a prefix, from now on. For each batch it subscribes after its cursor, and disconnects
  * when it has caught up. A subscription that stays open would cost the node a read for every single append.
  * @param {{prefix?: string, type: string[]}} selection
  * @param {Sink} sink

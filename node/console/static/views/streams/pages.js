@@ -42,8 +42,8 @@ export async function pageCard(source, selection, signal) {
   const links = neighbours(older, newer, isOldestFirst);
   const actions = [
     pager(links),
-    copyButton("Copy as curl", () => curl(source.locate(page.read))),
-    copyButton("Copy as Python", () => pythonRead(source, page.read)),
+    page.read && copyButton("Copy as curl", () => curl(source.locate(page.read))),
+    page.read && copyButton("Copy as Python", () => pythonRead(source, page.read)),
   ];
   const hint = page.events.length ? plural(page.events.length, "event") + (searched && types.length ? `. Searched: ${searched}` : "") : null;
   return {

@@ -1,7 +1,7 @@
 /** The list of streams, searched by prefix as the user types. */
 import { get } from "../../lib/api.js";
 import { h, name } from "../../lib/dom.js";
-import { ago, count, time } from "../../lib/format.js";
+import { count, time } from "../../lib/format.js";
 import { sleep } from "../../lib/poll.js";
 import { go, href } from "../../lib/router.js";
 import { can, cluster } from "../../lib/session.js";
@@ -93,6 +93,7 @@ function grantedLinks({ prefixes, names }) {
   const links = [
     ...(canReadAll("") ? [] : prefixes.map((prefix) => link("/streams", { prefix }, name(prefix), "*"))),
     ...(canReadAll("") ? [] : names.map((id) => link("/stream", { id }, name(id)))),
+    ...(canReadAll("") || !can("ops") ? [] : [link("/streams", { prefix: "$" }, "System streams")]),
     ...granted("read", "tags").names.map((id) => link("/tag", { id }, "Tag ", name(id))),
   ];
   return links.length > 0 && h("nav", { class: "actions granted", "aria-label": "Granted to you" }, h("span", { class: "hint" }, "Granted to you"), links);
@@ -102,7 +103,7 @@ function notGranted(prefix) {
   if (prefix && (can("read", prefix) || can("delete", prefix))) {
     return empty("Your grants do not cover a search here", h("a", { href: href("/stream", { id: prefix }) }, "Open the stream ", name(prefix)));
   }
-  if (!can("read")) return empty("Your grants do not allow reading", "Ask an operator for the role read.");
+  if (!can("read") && !can("ops")) return empty("Your grants do not allow reading", "Ask an operator for the role read.");
   return empty("Your grants do not cover a search here", "Choose one of the names that are granted to you.");
 }
 
@@ -118,9 +119,9 @@ function listing(found, prefix, after) {
   const links = { First: after && link(null), Previous: previousPages.get(link(after)), Next: next };
   const columns = [
     { label: "Stream", class: "stream-name" },
-    { label: "Events", numeric: true },
     { label: "Tag", class: "wide-only" },
     { label: "Partition", numeric: true, class: "wide-only" },
+    { label: "Events", numeric: true },
     { label: "Last append", numeric: true },
   ];
   return [
@@ -133,9 +134,9 @@ function cells({ stream, partition, first_version: first, current_version: last,
   const tag = tagOf(stream);
   return [
     sourceLink("stream", stream),
-    count(last - first + 1),
     tag && sourceLink("tag", tag),
     stream.startsWith("$") ? partition : sourceLink("partition", String(partition)),
-    h("time", { datetime: updated, title: time(updated, { date: true }) }, ago(updated)),
+    count(last - first + 1),
+    h("time", { datetime: updated }, time(updated)),
   ];
 }

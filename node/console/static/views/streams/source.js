@@ -87,7 +87,7 @@ export class Source {
 
   /**
    * One page: up to `PAGE_EVENTS` events in the order read, and the number `next` at which reading continues,
-   * or null. `start` is the first number examined, and `read` is a single request for the same events.
+   * or null. `start` is the first number examined, and `read` is one request for the same events, if any.
    * @param {Omit<Read, "limit">} wanted With any `since` and `until`.
    */
   async page({ from, backward, types, since, until }, signal) {
@@ -111,13 +111,14 @@ export class Source {
       });
       if (page.next === null || page.events.length === PAGE_EVENTS || page.size > 1_000_000) break;
     }
-    const isCut = page.next === null && (low > 1 || high < Infinity);
+    const endsAtTime = page.next === null && (low > 1 || high < Infinity);
+    const limit = endsAtTime ? page.events.length : PAGE_EVENTS;
     return {
       ...page,
       low: Math.max(low, page.oldest),
       high: Math.min(high, page.newest),
       start: backward ? Math.min(start, page.newest) : start,
-      read: { ...first, limit: isCut ? Math.max(1, page.events.length) : PAGE_EVENTS },
+      read: limit ? { ...first, limit } : null,
     };
   }
 
