@@ -100,7 +100,8 @@ class ClusterProcess:
         self._poll_s = poll_s
         self.config = config
         self.settings: Settings = load_settings(config)
-        self._adopted = nodes is not None
+        self.is_adopted = nodes is not None
+        """Whether another program started the nodes."""
         self._gone: set[str] = set()
         founding = founding_map(self.settings)
         self._map_version = founding.version
@@ -128,7 +129,7 @@ class ClusterProcess:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.http.close()
-        if not self._adopted:
+        if not self.is_adopted:
             kill_all(list(self.nodes.values()))
 
     @property

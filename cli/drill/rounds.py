@@ -7,6 +7,7 @@ from the recovery until leadership has returned. The results include the writers
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
@@ -112,7 +113,10 @@ async def run_round(
         await cluster.settled()
         await _accepting(writers, writers.now(), f"{', '.join(chosen)} gone")
         return Round(number, chosen, owned, takeover, {}, healed - injected, None)
-    fault.heal(cluster, chosen)
+    if cluster.is_adopted:  # a restart waits for the node's supervisor, and the writers must keep writing
+        await asyncio.to_thread(fault.heal, cluster, chosen)
+    else:
+        fault.heal(cluster, chosen)
     await cluster.ready(*chosen)
     for victim in chosen:
         await cluster.caught_up(victim)

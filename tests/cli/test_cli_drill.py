@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Sequence
 from dataclasses import replace
+from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from allsource.cli.drill.checks import Fault, judge
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN, History
 from allsource.cli.drill.report import Report, report_json, round_line, verdict_lines
-from allsource.cli.drill.rounds import Round
+from allsource.cli.drill.rounds import InjectedFault, Round, run_round
 from allsource.cli.drill.writers import Clock, Part, Writers, tag_of
 from allsource.cluster.protocol.requests import AppendedStream, AppendResult
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, WrongExpectedVersion
@@ -160,6 +163,26 @@ async def test_a_writer_that_crashes_ends_the_drill() -> None:
         await writers.all_accept(0.0, TIMEOUT_S)
     with pytest.raises(RuntimeError, match="a defect"):
         await writers.stop()
+
+
+async def test_the_writers_keep_writing_while_a_running_cluster_restarts_a_node() -> None:
+    writers, loop = writers_for(Store()), asyncio.get_running_loop()
+    loop_thread, silent = threading.current_thread(), []
+
+    def restart(*_: object) -> None:
+        assert threading.current_thread() is not loop_thread
+        accepting = writers.all_accept(writers.now(), TIMEOUT_S)
+        silent.append(asyncio.run_coroutine_threadsafe(accepting, loop).result())
+
+    cluster = AsyncMock(is_adopted=True, present=["n1"], settings=Mock(partitions=PARTITIONS))
+    cluster.status.return_value = Mock(owned_by=lambda _: [0])
+    fault = InjectedFault("kill-node", "killed", Mock(), restart, ends=True)
+    writers.start()
+    try:
+        await run_round(1, fault, cluster, writers, Random(1), victims=1)
+    finally:
+        await writers.stop()
+    assert silent == [[]]
 
 
 @pytest.mark.parametrize("partition", range(PARTITIONS))

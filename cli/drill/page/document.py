@@ -132,7 +132,7 @@ def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterato
         leaders_chart(timeline, whole, rows),
         tag("h3", "", "Append latency"),
         _legend(lines),
-        latency_chart(timeline, whole, buckets=300),
+        latency_chart(timeline, whole, buckets=min(300, max(60, round(timeline.end / 0.03)))),
         tag(
             "p",
             "muted",
