@@ -319,7 +319,7 @@ async def _rounds(
 async def _judge(cluster: ClusterProcess, writers: Writers, report: Report) -> None:
     for node_id in cluster.present:
         await cluster.caught_up(node_id)
-    copies = await read_back(cluster)
+    copies = await read_back(cluster, others_write=cluster.is_adopted)
     report.events = sum(len(log) for log in copies.logs.values())
     report.replicas = copies.compared
     report.faults = [*copies.faults, *judge(writers.history, copies.logs)]

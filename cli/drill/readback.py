@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
+import time
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from types import TracebackType
@@ -26,6 +27,7 @@ from allsource.storage.model.events import Event
 _PAGE = 5_000
 _TIMEOUT_MS = 10_000
 _CHUNK = 1 << 18
+_CATCH_UP_S, _POLL_S = 5.0, 0.05
 
 
 class DirectReader:
@@ -95,10 +97,21 @@ class ReadBackResult(NamedTuple):
     """The differences between them."""
 
 
-async def read_back(cluster: ClusterProcess) -> ReadBackResult:
+async def log_up_to(reader: DirectReader, partition: int, last: int, timeout_s: float = _CATCH_UP_S) -> Log:
+    """A replica's events up to a position. A replica that does not reach it in time gives what it has."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        log = await reader.log(partition, local=True)
+        if (log[-1].position if log else 0) >= last or time.monotonic() >= deadline:
+            return [event for event in log if event.position <= last]
+        await asyncio.sleep(_POLL_S)
+
+
+async def read_back(cluster: ClusterProcess, *, others_write: bool = False) -> ReadBackResult:
     """Read every partition linearizably and from each replica, and compare the results.
 
-    Writes must have stopped, and all replicas that are not permanently lost must have caught up.
+    Writes must have stopped, and all replicas that are not permanently lost must have caught up. With
+    `others_write`, other clients may still append, so the comparison ends at the leader's last event.
     """
     readers = {}
     async with AsyncExitStack() as closing:
@@ -114,7 +127,11 @@ async def read_back(cluster: ClusterProcess) -> ReadBackResult:
         for partition, replicas in enumerate(cluster.replicas()):
             group = [node for node in replicas if node in readers]
             logs[partition] = await readers[group[0]].log(partition, local=False)
-            copies = {node: await readers[node].log(partition, local=True) for node in group}
+            if others_write:
+                last = max((event.position for event in logs[partition]), default=0)
+                copies = {node: await log_up_to(readers[node], partition, last) for node in group}
+            else:
+                copies = {node: await readers[node].log(partition, local=True) for node in group}
             faults += compare(partition, {"the owner": logs[partition], **copies})
             compared += len(copies) + 1
         return ReadBackResult(logs, compared, faults)

@@ -13,6 +13,7 @@ import pytest
 
 from allsource.cli.drill.checks import Fault, judge
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN, History
+from allsource.cli.drill.readback import log_up_to
 from allsource.cli.drill.report import Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import InjectedFault, Round, run_round
 from allsource.cli.drill.writers import Clock, Part, Writers, tag_of
@@ -183,6 +184,14 @@ async def test_the_writers_keep_writing_while_a_running_cluster_restarts_a_node(
     finally:
         await writers.stop()
     assert silent == [[]]
+
+
+async def test_a_replica_that_others_write_to_is_read_up_to_the_leaders_last_event() -> None:
+    log = [Mock(position=position) for position in range(1, 6)]
+    catching_up = AsyncMock(**{"log.side_effect": [[], log[:2], log]})
+    assert await log_up_to(catching_up, 0, last=3, timeout_s=TIMEOUT_S) == log[:3]
+    stuck = AsyncMock(**{"log.return_value": log[:2]})
+    assert await log_up_to(stuck, 0, last=3, timeout_s=0) == log[:2]
 
 
 @pytest.mark.parametrize("partition", range(PARTITIONS))
