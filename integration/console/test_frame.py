@@ -13,10 +13,12 @@ SECTIONS = ["Overview", "Timeline", "Streams", "Groups", "Operations"]
 
 FOLLOW = """async (stream) => {
     const api = await import("./lib/api.js");
-    window.versions = [];
-    api.stream("/v1/subscribe", { stream }, {
-        onMessage: ({ event, data }) => event === "event" && versions.push(JSON.parse(data).version),
-    });
+    const versions = [];
+    const onMessage = ({ event, data }) => {
+        if (event === "event") versions.push(JSON.parse(data).version);
+        document.body.dataset.versions = versions.join(" ");
+    };
+    api.stream("/v1/subscribe", { stream }, { onMessage });
 }"""
 
 CONTRASTS = """() => {
@@ -112,9 +114,8 @@ def test_a_subscription_continues_through_another_member(
         nonlocal appended
         cluster.append(stream, *[{"type": "Counted", "data": {}}] * 5, node="n2")
         appended += 5
-        while len(versions := page.evaluate("versions")) < appended:
-            page.wait_for_timeout(50)
-        assert versions == list(range(1, appended + 1))
+        versions = " ".join(map(str, range(1, appended + 1)))
+        expect(page.locator("body")).to_have_attribute("data-versions", versions)
 
     page.goto(cluster.url("/operations?tab=delete"))
     expect(page.get_by_role("banner")).to_contain_text("via n1")
