@@ -165,6 +165,13 @@ HISTORIES = {
         ],
         [LOSS, BACK],
     ),
+    "a node returns between two responses": (
+        [
+            report(*KILL, now=8800),
+            report(*RETURN[1:], node="n1", since=9100, leaders=["n2", "n3", "n2", "n3"]),
+        ],
+        [LOSS, BACK],
+    ),
     "a paused node saw no leaders": (
         [
             report(*KILL, *RETURN, now=10_000),

@@ -26,7 +26,9 @@ export function followHistory(callback, ms, signal) {
     let failure = null;
     try {
       const response = await get(PATH, { after: current()?.cursor }, { signal, timeoutMs: TIMEOUT_MS });
-      const before = current() ?? (await fromPeer(response, signal));
+      const hasGap = !current() || response.since_ms > history.now;
+      const missed = hasGap && (await fromPeer(response, signal));
+      const before = missed ? merged(current(), missed) : current();
       signal.throwIfAborted();
       if (before || response.complete) history = merged(before, response);
     } catch (error) {
@@ -56,7 +58,7 @@ async function fromPeer(response, signal) {
     .sort((a, b) => a.incarnation - b.incarnation);
   if (!peer || !(hasRestarted || wasPaused)) return null;
   try {
-    return merged(null, await get(PATH, null, { signal, node: peer.id, timeoutMs: TIMEOUT_MS }));
+    return await get(PATH, null, { signal, node: peer.id, timeoutMs: TIMEOUT_MS });
   } catch (error) {
     if (error.name !== "ApiError") throw error;
     return null;

@@ -34,10 +34,12 @@ export function merged(history, response) {
   if (complete && history) {
     const end = Math.min(history.now, now); // the clock may have stepped back
     const cut = Math.max(response.since_ms, end - SETTLING_MS, Math.min(end, reliableFrom(history, response.node)));
-    const join = (old = [], fresh = []) => joined(old, history.now, fresh, cut);
+    // Without an unknown moment in a node's row, a return just after the last response still ends its absence.
+    const statesEnd = cut - history.now < SETTLING_MS ? cut : history.now;
+    const states = (id) => joined(history.nodes.get(id) ?? [], statesEnd, nodes.get(id) ?? [], cut);
     const ids = new Set([...history.nodes.keys(), ...nodes.keys()]);
-    leaders = leaders.map((track, partition) => join(history.leaders[partition], track));
-    nodes = new Map([...ids].map((id) => [id, join(history.nodes.get(id), nodes.get(id))]));
+    leaders = leaders.map((track, partition) => joined(history.leaders[partition] ?? [], history.now, track, cut));
+    nodes = new Map([...ids].map((id) => [id, states(id)]));
   }
 
   const since = Math.max(Math.min(history?.since ?? Infinity, response.since_ms), now - KEPT_MS);
