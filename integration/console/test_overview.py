@@ -43,7 +43,7 @@ def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, clu
     chart.focus()
     newest = chart.get_attribute("aria-valuenow")
     page.wait_for_function(
-        "(chart) => +chart.ariaValueMax > +chart.ariaValueNow + 3500", arg=chart.element_handle()
+        "(chart) => +chart.ariaValueMax > +chart.ariaValueNow", arg=chart.element_handle()
     )
     expect(chart).to_be_focused()
     assert chart.get_attribute("aria-valuenow") == newest

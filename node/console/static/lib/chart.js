@@ -97,8 +97,8 @@ export function lineChart({ label, format = String, base = 1000, minStep = 0 }) 
       cursor.replaceChildren(...series.flatMap((one, index) => (values[index] === null ? [] : dot(one, values[index]))));
     }
     const spoken = series.map((one, index) => `${one.name} ${texts[index]}`).join(", ");
-    plot.setAttribute("aria-valuemin", from);
-    plot.setAttribute("aria-valuemax", to);
+    plot.setAttribute("aria-valuemin", times[0] ?? to);
+    plot.setAttribute("aria-valuemax", times.at(-1) ?? to);
     plot.setAttribute("aria-valuenow", time ?? to);
     plot.setAttribute("aria-valuetext", time === undefined ? "no data" : `${clock(time)}: ${spoken}`);
   }
