@@ -77,12 +77,19 @@ def test_the_loss_of_the_pages_own_node_is_shown_and_outlives_its_restart(page, 
         expect(page.locator(f"[data-partition='{partition}'] .led text").last).to_have_text(
             re.compile("n[23]")
         )
-    sentence = re.match(r".*? after [\d.]+ m?s", lost.text_content())[0]
+
+    def shown_range():
+        return [int(time) for time in re.findall(r"\d+", lost.get_attribute("href"))]
+
+    before = shown_range()
 
     cluster.restore()
     expect(connection).to_be_empty()
     expect(page.get_by_text("reported by n1")).to_be_visible()
-    expect(lost).to_contain_text(sentence)
+    # A peer may have measured the last seconds slightly differently, but it is the same incident.
+    expect(lost).to_contain_text(f"{len(led)} partitions had new leaders")
+    after = shown_range()
+    assert max(before[0], after[0]) < min(before[1], after[1])
     expect(incidents(page, "n1 was back").first).to_be_visible()
 
     page.reload()  # n1 itself knows nothing of its loss
