@@ -295,6 +295,8 @@ class LogRepository(EventStreamRepository):
             is_durable = position < self._durable_positions[partition]
             index = self._record_index(partition) if is_durable else end.last_index
             await self._wait_until_durable(partition, index)
+        if not isinstance(read, ReadStream):
+            await asyncio.sleep(0)  # a caller that reads in a loop must let other tasks run
         return found[:most]
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
