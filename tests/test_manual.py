@@ -125,7 +125,10 @@ def test_the_commands_that_pages_name_exist() -> None:
 
 
 def test_the_command_line_reference_is_current() -> None:
-    is_current = cli_reference.PAGE.read_text() == cli_reference.reference()
+    """A new process builds it, because click caches a command's help option when a test first calls it."""
+    program = "from scripts.cli_reference import PAGE, reference; print(PAGE.read_text() == reference())"
+    root = cli_reference.PAGE.parents[2]
+    is_current = subprocess.check_output([sys.executable, "-c", program], cwd=root, text=True) == "True\n"
     assert is_current, "run: .venv/bin/python scripts/cli_reference.py"
 
 

@@ -43,7 +43,7 @@ def render(report: Report, timeline: Timeline, fault: InjectedFault, parameters:
         tag("meta", charset="utf-8"),
         tag("meta", http_equiv="Content-Security-Policy", content=_POLICY),
         tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("title", "", f"{word}: allsource drill {report.name}"),
+        tag("title", "", f"{word}: drill {report.name} - allsource"),
         tag("style", "", STYLE),
     )
     verdict = tag(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import copy
+import re
 from typing import Any
 
 import pytest
@@ -33,7 +34,7 @@ def test_no_function_is_changed_or_moved(module: str) -> None:
 @pytest.mark.parametrize("name", sorted(OPEN | INTERPRETED))
 def test_the_classes_that_are_named_exist(name: str) -> None:
     module, _, cls = name.rpartition(".")
-    assert f"\nclass {cls}(" in source_of(module)
+    assert re.search(rf"^class {cls}[(:]", source_of(module), re.MULTILINE)
 
 
 def test_constants_become_final_and_types_and_variables_do_not() -> None:
