@@ -152,6 +152,7 @@ async def test_forwarded_users_are_queued_separately(handler: Recorder) -> None:
     await server.close()
 
 
+@pytest.mark.pure
 async def test_the_queue_of_a_forwarded_user_is_bounded(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
