@@ -160,6 +160,7 @@ def test_data_is_shown_as_stored(page, cluster):
     large, binary, exact = (rows(page).nth(n) for n in range(3))
 
     exact.locator("summary").click()
+    expect(page).to_have_url(re.compile("open="))  # the browser reports the toggle in a later task
     page.reload()
     data = exact.get_by_role("region", name="Data", exact=True)
     assert data.locator("pre").text_content().splitlines() == [
