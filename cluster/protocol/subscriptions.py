@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from allsource.cluster.protocol.requests import (
     TYPES_MAX,
     WITH_NOTICES,
+    PageRead,
     ReadPartition,
     ReadStream,
     ReadTag,
     make_token,
 )
-from allsource.storage.model.errors import HistoryChanged, NotFound
+from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_of, stamped
 from allsource.storage.model.pages import Page as Page
 from allsource.storage.model.pages import newest_of as newest_of
 from allsource.storage.model.subscriptions import Selection, Span, Track
+
+_T = TypeVar("_T")
 
 
 def history_token(track: Track, history: int) -> str:
@@ -62,6 +66,23 @@ def read_of(
         token=token,
         waits=waits,
     )
+
+
+async def fetch(ask: Callable[[PageRead], Awaitable[_T]], read: PageRead) -> _T:
+    """The response to a read from `read_of`. `ask` sends one read.
+
+    Stored events are read linearizably, because a replica may lack an acknowledged deletion (checker 11).
+    Any replica serves them if no leader does. A long poll needs no leader: it follows a read that reached
+    the end, so its events are newer than every deletion from before that read.
+    """
+    if not read.waits:
+        try:
+            return await ask(read._replace(local=False))
+        except Overloaded:  # there is a leader, and the subscription retries
+            raise
+        except Unavailable:
+            pass
+    return await ask(read)
 
 
 def deleted_at(missing: NotFound) -> int:

@@ -102,8 +102,6 @@ class Call(msgspec.Struct, eq=False):
     future: asyncio.Future[Any]
     waits: bool = False
     """Whether it is a long poll, for which silence is no sign of a failed node."""
-    is_live: bool = False
-    """Whether it waits for future events, which the leader learns of first."""
     pinned: bool = False
     """Whether it is for one node only and must not be sent to another."""
     connection: Carrier | None = None

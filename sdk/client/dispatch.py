@@ -21,7 +21,7 @@ from allsource.client.monitor import ClusterMonitor
 from allsource.client.routes import Routes
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
-from allsource.cluster.protocol.requests import ClusterView, Request, Result
+from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner
 
 SWEEP_S = 0.02
@@ -107,13 +107,11 @@ class Dispatcher:
             self._send(call)
         return call
 
-    def watch(self, request: Request, partition: int, timeout_s: float, *, is_live: bool) -> Call:
-        """Send a subscription's read, which does not count against the in-flight limit. `is_live`: the
-        subscription has caught up, as far as is known."""
+    def watch(self, request: PageRead, partition: int, timeout_s: float) -> Call:
+        """Send a subscription's read, which does not count against the in-flight limit."""
         self.inflight.watching += 1
-        call = self._new_call(request, partition, timeout_s, 0, True)
+        call = self._new_call(request, partition, timeout_s, 0, request.local)
         call.waits = True
-        call.is_live = is_live
         if self._closed:
             self._settle(call, ClientClosed("this client is closed"))
         else:
@@ -149,10 +147,10 @@ class Dispatcher:
             connection.send(call)
 
     def _subscription_node(self, call: Call) -> NodeConnection | None:
-        """Choose the node for a subscription's read: the leader for new events, because followers learn of
-        them some milliseconds later, and a follower for stored events, to spare the leader."""
+        """Choose the node for a long poll: the leader if it responds, because followers learn of new
+        events some milliseconds later."""
         partition = call.partition
-        owner = self.routes.leader(partition) if call.is_live else None
+        owner = self.routes.leader(partition)
         if owner is not None and owner.node_id not in self.routes.silent:
             return owner
         last, replicas = self._last_poll_replica.get(partition), self.routes.replicas
@@ -314,7 +312,7 @@ class Dispatcher:
         if not changed:
             return
         for node_id, connection in self.routes.open.items():
-            for call in list(connection.pending.values()):
+            for call in connection.calls():
                 if changed.get(call.partition) == node_id and not call.local:
                     self._move(call, connection)
         self._retry_all()

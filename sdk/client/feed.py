@@ -1,4 +1,4 @@
-"""The source of a client's subscriptions: long polls that any replica can serve.
+"""The source of a client's subscriptions: reads of stored events, and then long polls.
 
 A replica that lags waits until it has the requested events, so a subscription never goes backward. When a
 node fails, the same read goes to another one.
@@ -13,10 +13,11 @@ from typing import Protocol
 from allsource.client.dispatch import Dispatcher
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.unpacking import events_of
-from allsource.cluster.protocol.requests import WITH_NOTICES
+from allsource.cluster.protocol.requests import WITH_NOTICES, PageRead
 from allsource.cluster.protocol.subscriptions import (
     Page,
     deleted_at,
+    fetch,
     history_token,
     lineage_from,
     read_of,
@@ -30,7 +31,7 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.subscriptions import TYPES_MAX, Selection, Span, Track
 
 WAIT_S = 30.0
-"""The timeout of a long poll."""
+"""The timeout of each read."""
 
 
 class Reader(Protocol):
@@ -65,8 +66,6 @@ class ClientFeed:
         self._dispatcher = dispatcher
         self._reader = reader
         self._prefix = prefix
-        self._at_end: set[Track] = set()
-        """The tracks that have caught up."""
 
     def among(self, prefix: str) -> ClientFeed:
         """Return a feed for the streams with this prefix."""
@@ -89,20 +88,19 @@ class ClientFeed:
         has_too_many = len(selection.types) > TYPES_MAX  # then the node sends all, and `span_of` filters
         asked = selection._replace(types=()) if has_too_many else selection
         read = read_of(track, first, asked, limit, waits=waits, token=history_token(track, history))
-        is_live = track in self._at_end
-        call = self._dispatcher().watch(read, track.partition, WAIT_S, is_live=is_live)
         try:
-            page: Page = await call.future
+            page, events = await fetch(partial(self._ask, track.partition), read)
         except NotFound as missing:
             return span_of_missing(missing, first)
+        return span_of(page, events, first, selection)
+
+    async def _ask(self, partition: int, read: PageRead) -> tuple[Page, list[Event]]:
+        call = self._dispatcher().watch(read, partition, WAIT_S)
+        try:
+            page: Page = await call.future
         finally:
             call.future.cancel()  # the caller is gone, so do not retry at another node
-        span = span_of(page, events_of(page, call), first, selection)
-        if span.reaches_the_end:
-            self._at_end.add(track)
-        else:
-            self._at_end.discard(track)
-        return span
+        return page, events_of(page, call)
 
     async def newest(self, track: Track) -> int:
         """A read past the end returns the newest number."""

@@ -130,7 +130,7 @@ class Faults:
             source=source,
             **options,
         )
-        if self._seen is None or not isinstance(request, ReadRequest) or not request.local:
+        if self._seen is None or not isinstance(request, ReadRequest) or not _lags(request):
             submit()
         elif not isinstance(request, PageRead) or not request.waits:
             self._read_behind(request, self._seen, reply)
@@ -168,6 +168,11 @@ class Faults:
         except AllsourceError as error:
             answer = error
         reply(answer)
+
+
+def _lags(request: ReadRequest) -> bool:
+    """Whether a read is local or a subscription's. The token of the latter names no entry."""
+    return request.local or (isinstance(request, PageRead) and request.token.endswith(":0"))
 
 
 def _ignore_commit(partition: int, commit: int) -> None:

@@ -80,8 +80,8 @@ class Calls:
         call.future.add_done_callback(lambda _: self._gate.leave(size))
         return call
 
-    def watch(self, request: Request, partition: int, timeout_s: float, *, is_live: bool) -> Call:
-        return self._begin(request, partition, timeout_s, 0, True)
+    def watch(self, request: PageRead, partition: int, timeout_s: float) -> Call:
+        return self._begin(request, partition, timeout_s, 0, request.local)
 
     def _write_down(self, request: AppendRequest, partition: int) -> None:
         intents = [

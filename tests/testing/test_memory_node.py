@@ -148,6 +148,17 @@ async def test_subscriptions_stall_while_the_node_lags(
         assert [event.json() for event in await asyncio.gather(*following)] == [2, 3]
 
 
+async def test_a_subscription_that_is_opened_during_a_lag_ends_before_the_new_events(
+    allsource_node: MemoryNode, allsource_client: Client
+) -> None:
+    await allsource_client.append("s", NewEvent.json("T", 1))
+    with allsource_node.lagging():
+        await allsource_client.append("s", NewEvent.json("T", 2))
+        async with allsource_client.subscribe(stream="s") as subscription:
+            batch = await anext(subscription.batches())
+    assert ([event.json() for event in batch.events], batch.caught_up) == ([1], True)
+
+
 async def test_a_fault_lasts_until_the_outermost_block_ends(
     allsource_node: MemoryNode, allsource_client: Client
 ) -> None:

@@ -12,10 +12,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, Result
+from allsource.cluster.protocol.requests import PageRead, Result
 from allsource.cluster.protocol.subscriptions import (
     Page,
     deleted_at,
+    fetch,
     history_token,
     lineage_from,
     newest_of,
@@ -34,7 +35,7 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.subscriptions import Selection, Span, Track
 
 WAIT_MS = 30_000
-"""The timeout of one long poll."""
+"""The timeout of each read for events."""
 FIND_MS = 5_000
 """The timeout of each read that searches for the start position."""
 AHEAD_BYTES = 1 << 20
@@ -98,16 +99,16 @@ class ServiceFeed:
         self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
         asked = read_of(track, first, selection, limit, waits=waits, token=history_token(track, history))
-        place = track, first
+        ask = partial(self._ask, timeout_ms=WAIT_MS, place=(track, first))
         try:
-            page = await self._ask(asked, WAIT_MS, place)
+            page = await fetch(ask, asked)
+            if page is None:
+                async with self._turn:  # many tracks may have events: read one page at a time
+                    while page is None:
+                        await self._wait_for_capacity()
+                        page = await fetch(ask, asked)
         except NotFound as missing:
             return span_of_missing(missing, first)
-        if page is None:
-            async with self._turn:  # many tracks may have events: read one page at a time
-                while page is None:
-                    await self._wait_for_capacity()
-                    page = await self._ask(asked, WAIT_MS, place)
         assert isinstance(page, Page)
         size = sum([run.chunk.raw_size for run in page.runs])
         return span_of(page, await self._context.work(size, page.events), first, selection)
@@ -175,9 +176,7 @@ class ServiceFeed:
         assert isinstance(page, Page)
         return page
 
-    async def _ask(
-        self, asked: ReadStream | ReadTag | ReadPartition, timeout_ms: int, place: _Place | None = None
-    ) -> Result | None:
+    async def _ask(self, asked: PageRead, timeout_ms: int, place: _Place | None = None) -> Result | None:
         """Submit a read. With a `place`, charge its page to the budget; returns None if it does not fit."""
         answer: asyncio.Future[Result | AllsourceError | None] = asyncio.get_running_loop().create_future()
 
