@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 
@@ -40,72 +41,72 @@ class ConsensusConfig:
     to outside readers only on a sync."""
 
 
-class Environment:
+class Environment(ABC):
     """The node, as one of its groups sees it. It is a base class and not a protocol, because compiled code
     calls a protocol's methods by name."""
 
     node_id: str
     config: ConsensusConfig
 
+    @abstractmethod
     def touch(self, partition: int) -> None:
         """Mark the group as having output for the next Ready."""
-        raise NotImplementedError
 
+    @abstractmethod
     def wake_at(self, when: int) -> None:
         """Schedule a call of the group's `tick` at `when`."""
-        raise NotImplementedError
 
+    @abstractmethod
     def jitter(self, span: int) -> int:
         """A seeded random integer from 0 to `span`, both included."""
-        raise NotImplementedError
 
+    @abstractmethod
     def reaches(self, peer: str) -> bool:
         """Whether sending to the peer is worthwhile: this node does not consider it down."""
-        raise NotImplementedError
 
+    @abstractmethod
     def link_moved(self, peer: str, now: int) -> None:
         """Record that a message sent on our data connection has reached the peer."""
-        raise NotImplementedError
 
+    @abstractmethod
     def link_moves(self, peer: str, now: int) -> bool:
         """Whether messages have reached the peer recently, allowing for the bytes in flight."""
-        raise NotImplementedError
 
+    @abstractmethod
     def transit_us(self, peer: str) -> int:
         """How long the entries in flight to the peer may take to arrive."""
-        raise NotImplementedError
 
+    @abstractmethod
     def link_carries(self, peer: str, now: int) -> bool:
         """Whether a message sent now would reach the peer, provided that it is alive, as far as is
         known."""
-        raise NotImplementedError
 
+    @abstractmethod
     def has_links_in_doubt(self) -> bool:
         """False if `link_carries` is certain to be true for every peer."""
-        raise NotImplementedError
 
+    @abstractmethod
     def may_campaign(self) -> bool:
         """Whether this node may campaign: it is not shutting down and was not paused recently (rule 26)."""
-        raise NotImplementedError
 
+    @abstractmethod
     def sync_us(self) -> int:
         """How long this node's recent writes waited for their sync; 0 before the first sync."""
-        raise NotImplementedError
 
+    @abstractmethod
     def rank(self, partition: int) -> int | None:
         """This node's rank among the healthy successors (0 campaigns first); None if it is not one."""
-        raise NotImplementedError
 
+    @abstractmethod
     def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
         """Whether the send budget allows entries to a follower now. If not, the group is touched again when
         it does (rules 23 and 37). `from_disk`: the entries must be read from storage."""
-        raise NotImplementedError
 
+    @abstractmethod
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
         """Whether more entries may be in flight to the peer, counting all groups. If not, this group is
         touched again when there may be capacity."""
-        raise NotImplementedError
 
+    @abstractmethod
     def sent(self, size: int, *, from_disk: bool) -> None:
         """Charge `size` bytes of entries to the send budget."""
-        raise NotImplementedError

@@ -795,11 +795,7 @@ class MultiRaft(Environment):
 
     def _send(self, peer: str, message: Message) -> None:
         if peer in self._peers:
-            messages = self._out.get(peer)
-            if messages is None:
-                self._out[peer] = [message]
-            else:
-                messages.append(message)
+            self._out.setdefault(peer, []).append(message)
 
     def _make_beats(self) -> dict[str, Beat]:
         self._beat_sequence += 1
