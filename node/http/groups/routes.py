@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -56,8 +57,8 @@ class Groups:
             web.get("/v1/groups", self.list_groups),
             web.get(group, self.show),
             web.get(f"{group}/parked", self.parked),
-            web.post(f"{group}/pause", self.pause),
-            web.post(f"{group}/resume", self.resume),
+            web.post(f"{group}/pause", partial(self.set_paused, paused=True)),
+            web.post(f"{group}/resume", partial(self.set_paused, paused=False)),
             web.post(f"{group}/replay", self.replay),
             web.post(f"{group}/skip", self.skip),
         ]
@@ -101,21 +102,13 @@ class Groups:
         }
         return _shown(request, found)
 
-    async def pause(self, request: web.Request) -> web.Response:
-        """Pause a group."""
+    async def set_paused(self, request: web.Request, *, paused: bool) -> web.Response:
+        """Pause or resume a group."""
         store, name = self._store(request, Query(request, "id")), group_in(request)
         await _check_empty(request)
         async with self._changing(request, store, name) as group:
-            await group.pause()
-        return respond(request, shapes.GroupPaused(group=name, paused=True))
-
-    async def resume(self, request: web.Request) -> web.Response:
-        """Resume a group."""
-        store, name = self._store(request, Query(request, "id")), group_in(request)
-        await _check_empty(request)
-        async with self._changing(request, store, name) as group:
-            await group.resume()
-        return respond(request, shapes.GroupPaused(group=name, paused=False))
+            await (group.pause() if paused else group.resume())
+        return respond(request, shapes.GroupPaused(group=name, paused=paused))
 
     async def replay(self, request: web.Request) -> web.Response:
         """Have the group handle its parked events again."""
