@@ -102,6 +102,13 @@ def test_a_passed_drill_shows_its_checks_failovers_and_latency():
     assert render(report, timeline, KILL, {}) == render(*drilled(), KILL, {})
 
 
+def test_a_count_of_one_is_singular():
+    report = Report("kill-all", 1, seed=1)
+    report.events = report.replicas = 1
+    html = render(report, Timeline(["n1"], 1), KILL, {})
+    assert re.findall(r"\b1 ((?:node|event|log)s?)", html) == ["node", "event", "log"]
+
+
 def test_the_usual_gaps_of_a_slow_cluster_are_not_outages():
     report, timeline = Report("kill-node", 1, seed=1), Timeline(["n1"], 1, end=8.0)
     for ended in (*range(1, 11), *range(31, 41)):

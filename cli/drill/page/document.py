@@ -59,7 +59,8 @@ def render(report: Report, timeline: Timeline, fault: InjectedFault, parameters:
             tag("p", "muted", f"Note: {report.remark}.") if report.remark else None,
         ),
     )
-    summary = f"drill {report.name} · {report.nodes} nodes · {report.storage} · seed {report.seed}"
+    nodes = _counted(report.nodes, "node")
+    summary = f"drill {report.name} · {nodes} · {report.storage} · seed {report.seed}"
     charts, checks = [*_charts(report, timeline, fault)] if timeline.end > 0 else [], _checks(report)
     main = tag(
         "main",
@@ -242,7 +243,9 @@ def _checks(report: Report) -> Element:
         state = ("bad", "Failed") if slow else ("ok", "Passed") if report.rounds else ("muted", "Not run")
         rows.append(_check(*state, f"failovers longer than {report.within_ms:g} ms", f"{slow:,}"))
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items()) or "none"
-    compared = f" Read back: {report.events:,} events; {_counted(report.replicas, 'log')} compared."
+    compared = (
+        f" Read back: {_counted(report.events, 'event')}; {_counted(report.replicas, 'log')} compared."
+    )
     heads = (tag("th", "", text, scope="col") for text in ("Verdict", "Checked for", "Found"))
     return _card(
         "Checks",
