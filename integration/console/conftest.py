@@ -81,7 +81,9 @@ def page(browser: Browser, allowed_errors: list[str]) -> Iterator[Page]:
             errors.append(f"{message.text} {message.location['url']}")
 
     with browser.new_context(
-        viewport={"width": 1280, "height": 900}, permissions=["clipboard-read", "clipboard-write"]
+        viewport={"width": 1280, "height": 900},
+        permissions=["clipboard-read", "clipboard-write"],
+        ignore_https_errors=True,  # stands in for importing a cluster's CA
     ) as context:
         context.set_default_timeout(PATIENCE_S * 1000)
         context.on("console", on_message)

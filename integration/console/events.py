@@ -11,6 +11,8 @@ from urllib.parse import urlencode
 
 from playwright.sync_api import expect
 
+from integration.harness import CLIENT_SECRET, PATIENCE_S
+
 
 def open_view(page, nodes, route, **params):
     page.goto(nodes.url(f"{route}?{urlencode(params)}"))
@@ -68,3 +70,11 @@ def running_snippet(page, within, language, secret):
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
+
+
+def run(page, within, language, secret=CLIENT_SECRET):
+    """Copy a snippet and run it. Returns its output."""
+    with running_snippet(page, within, language, secret) as process:
+        output, _ = process.communicate(timeout=PATIENCE_S)
+    assert process.returncode == 0
+    return output

@@ -7,6 +7,7 @@ import json
 import secrets
 import threading
 from collections.abc import Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
@@ -16,11 +17,14 @@ import aiohttp
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
+from allsource.cli.trust import trust_of
 from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
-from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Answer, wait_for
+from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Answer, enable_tls, wait_for
 
 T = TypeVar("T")
 USERS_FILE = "users.yaml"
+SUSPICION_TIMEOUT = "3s"
+"""Long enough that a node which competes with the browser for the CPU keeps its partitions."""
 
 
 class Nodes:
@@ -93,10 +97,12 @@ class Nodes:
         self._users[name] = {"name": name, "tokens": [f"sha256:{token.digest}"], "grants": list(grants)}
         write_users(self.process.config.parent, list(self._users.values()))
 
+        trust = trust_of(self.process.settings) or True
+
         async def is_accepted() -> bool:
             async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token.text}"}) as http:
                 for node in self.process.ids:
-                    async with http.get(self.process.url(node, "/v1/cluster")) as response:
+                    async with http.get(self.process.url(node, "/v1/cluster"), ssl=trust) as response:
                         if response.status != 200:
                             return False
             return True
@@ -118,14 +124,18 @@ def write_users(directory: Path, users: list[dict[str, Any]]) -> None:
 
 
 @contextmanager
-def running(directory: Path, count: int, **settings: Any) -> Iterator[Nodes]:
+def running(directory: Path, count: int, *, uses_tls: bool = False, **settings: Any) -> Iterator[Nodes]:
     """A settled cluster. With `auth={"users_file": USERS_FILE}` it has a users file, at first empty."""
     if "auth" in settings:
         write_users(directory, [])
     ids = [f"n{number}" for number in range(1, count + 1)]
     settings = {"cluster_name": "console", "secret": SECRET, "client_secret": CLIENT_SECRET, **settings}
+    config = write_config(directory, ids, suspicion_timeout=SUSPICION_TIMEOUT, **settings)
+    if uses_tls:
+        with ThreadPoolExecutor() as pool:  # Playwright occupies this thread's event loop
+            pool.submit(asyncio.run, enable_tls(config)).result()
     loop, stack = asyncio.new_event_loop(), AsyncExitStack()
-    nodes = Nodes(ClusterProcess(write_config(directory, ids, **settings), poll_s=0.1), loop)
+    nodes = Nodes(ClusterProcess(config, poll_s=0.1), loop)
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
     try:

@@ -1,6 +1,7 @@
 """The consumer groups in the browser, with real consumers whose handlers fail on some events."""
 
 import asyncio
+import itertools
 import os
 import re
 import subprocess
@@ -11,6 +12,7 @@ from urllib.parse import urlencode
 from playwright.sync_api import expect
 
 from allsource.client import Backoff, Client, HandlerFailed
+from integration.console.events import copied
 from integration.harness import CLIENT_SECRET, PATIENCE_S
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -29,7 +31,7 @@ class Worker:
 
 
 @contextmanager
-def working(nodes, group, prefix, broken=(), poison="park"):
+def working(page, nodes, group, prefix, broken=(), poison="park"):
     """Run a member of the group, which follows the streams with this prefix."""
     worker, stack = Worker(broken), AsyncExitStack()
 
@@ -56,6 +58,7 @@ def working(nodes, group, prefix, broken=(), poison="park"):
         nodes.run(start())
         yield worker
     finally:
+        page.goto("about:blank")  # a page that polls the deleted group would log a 404
         nodes.run(stack.aclose())
 
 
@@ -75,7 +78,7 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
     group = f"{MARKUP} & ?#%"
     append(cluster, "parks-<i>", *range(22))
     append(cluster, "parks-other", 100)
-    with working(cluster, group, "parks-", broken={0, 100}) as worker:
+    with working(page, cluster, group, "parks-", broken={0, 100}) as worker:
         page.goto(cluster.url("/groups"))
         row = page.get_by_role("row").filter(has_text=group)
         expect(row).to_contain_text("Running")
@@ -110,8 +113,9 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
 
 
 def test_the_lag_of_a_paused_group_is_charted_across_navigation(page, cluster):
-    with working(cluster, "pauses", "pauses-") as worker:
+    with working(page, cluster, "pauses", "pauses-") as worker:
         page.goto(cluster.url(route("pauses")))
+        expect(fact(page, "Lag")).to_have_text("0")  # it has passed over the events of other tests
         page.get_by_role("button", name="Pause").click()
         expect(fact(page, "Status")).to_have_text("Paused")
         expect(fact(page, "Members")).to_have_text("0")
@@ -136,7 +140,7 @@ def test_the_lag_of_a_paused_group_is_charted_across_navigation(page, cluster):
 
 def test_the_event_that_stopped_a_worker_is_skipped_after_a_confirmation(page, cluster):
     place = append(cluster, "stops-1", 0, 1, 2)
-    with working(cluster, "stops", "stops-", broken={1}, poison="stop"):
+    with working(page, cluster, "stops", "stops-", broken={1}, poison="stop"):
         page.goto(cluster.url("/groups?prefix=stop"))
         expect(page.get_by_role("row").filter(has_text="stops")).to_contain_text(MARKUP)
         page.get_by_role("link", name="stops").click()
@@ -155,6 +159,25 @@ def test_the_event_that_stopped_a_worker_is_skipped_after_a_confirmation(page, c
         assert progress["position"] == place["first_position"] + 1
 
 
+def test_a_click_is_not_lost_when_the_list_refreshes_before_the_release(page, cluster):
+    """The list is made up, so that each response changes it."""
+    lags = itertools.count(1)
+
+    def listed(route):
+        group = {"group": "pressed", "status": "running", "members": [], "parked": 0, "lag": next(lags)}
+        route.fulfill(json={"next_after": None, "groups": [group]})
+
+    page.route(re.compile(r"/v1/groups\?"), listed)
+    with working(page, cluster, "pressed", "pressed-"):
+        page.goto(cluster.url("/groups"))
+        page.get_by_role("link", name="pressed").hover()
+        page.mouse.down()
+        for _ in range(2):  # the second request follows the handling of the first response
+            page.wait_for_event("request", lambda request: "/v1/groups?" in request.url)
+        page.mouse.up()
+        expect(page.get_by_role("heading", level=1)).to_have_text("Group pressed")
+
+
 def test_an_unknown_group_is_not_shown_as_an_idle_one(page, cluster, allowed_errors):
     allowed_errors.append("status of 404")
     page.goto(cluster.url(route("..")))
@@ -166,8 +189,8 @@ def test_a_user_with_narrow_grants_gets_its_own_group(page, secured, sign_in, al
     sign_in(secured.add_user("biller", {"roles": ["consume"], "groups": ["narrow-billing"]}), "/groups")
     append(secured, "narrow-1", 0)
     with (
-        working(secured, "narrow-billing", "narrow-", broken={0}),
-        working(secured, "narrow-other", "narrow-"),
+        working(page, secured, "narrow-billing", "narrow-", broken={0}),
+        working(page, secured, "narrow-other", "narrow-"),
     ):
         expect(page.get_by_role("table").get_by_role("link")).to_have_text(["narrow-billing"])
         page.get_by_role("link", name="narrow-billing").click()
@@ -187,8 +210,7 @@ def test_the_example_program_starts_a_group_that_an_operator_can_only_view(page,
         "groups-new", {"roles": ["read"]}, {"roles": ["consume"], "groups": ["my-group"]}
     )
     sign_in(token, "/groups")
-    page.get_by_role("button", name="Copy the code").click()
-    code = page.evaluate("navigator.clipboard.readText()")
+    code = copied(page, page.get_by_role("button", name="Copy the code"))
     with subprocess.Popen(
         [sys.executable, "-c", code], env={**os.environ, "ALLSOURCE_SECRET": token}
     ) as worker:

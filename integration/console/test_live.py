@@ -79,6 +79,13 @@ def test_a_live_view_waits_for_a_stream_and_filters_by_type(page, cluster, allow
     assert cluster.call("DELETE", "/v1/streams/awaited?forever=true")[0] == 200
     expect_state(page, "Stopped")
     expect(page.get_by_role("alert")).to_contain_text("stream_deleted")
+    rows(page).first.locator("summary").click()  # a stopped view cannot be paused
+    expect(page.get_by_text("This event has been deleted")).to_be_visible()
+    expect_state(page, "Stopped")
+
+    page.reload()
+    expect_state(page, "Stopped")
+    expect(page.get_by_text("Waiting for events")).to_be_hidden()
 
 
 @pytest.mark.parametrize("language", ["curl", "Python"])

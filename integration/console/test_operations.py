@@ -149,6 +149,18 @@ def test_the_audit_log_is_paged_with_the_newest_record_first(page: Page, cluster
     expect(deleted).to_have_text(streams[:4:-1])
 
 
+def test_the_audit_log_links_only_to_streams_that_the_user_may_read(
+    page: Page, secured: Nodes, sign_in: Callable[..., None]
+) -> None:
+    token = secured.add_user("auditor", {"roles": ["ops"]}, {"roles": ["read"], "streams": ["logged-open"]})
+    for stream in ("logged-open", "logged-closed"):
+        secured.append(stream, EVENT)
+        assert secured.call("DELETE", f"/v1/streams/{stream}")[0] == 200
+    sign_in(token, "/operations?tab=audit")
+    expect(page.get_by_role("row").filter(has_text="logged-")).to_have_count(2)
+    expect(page.get_by_role("link", name="logged-")).to_have_text(["logged-open"])
+
+
 def test_a_user_changes_only_what_its_grant_covers(
     page: Page, secured: Nodes, sign_in: Callable[..., None]
 ) -> None:

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from playwright.sync_api import expect
 
 from allsource.cli.app import cli
+from integration.console.events import copied
 from integration.harness import PATIENCE_S
 
 MARKUP = "<img src=x onerror=alert(1)>'\u202e"
@@ -66,8 +67,8 @@ def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, 
     expect(partitions(page, "Led by n1")).to_have_count(0)
     expect(partitions(page, re.compile("Led by n[23]")).filter(has_text="2 of 3")).to_have_count(total)
     expect(page.get_by_role("link", name="n1 was lost")).to_be_visible()
-    page.get_by_role("region", name="Warnings").get_by_role("button", name="Copy").first.click()
-    assert page.evaluate("navigator.clipboard.readText()") == "allsource node --id n1"
+    warning = page.get_by_role("region", name="Warnings").locator(".notice", has_text="n1 is down")
+    assert copied(page, warning.get_by_role("button", name="Copy").first) == "allsource node --id n1"
 
     cluster.kill("n2")
     expect(health(page)).to_contain_text("No partition accepts writes")
@@ -95,13 +96,8 @@ def test_markup_in_a_warning_stays_text_and_its_command_is_quoted(page, cluster)
     warnings = page.get_by_role("region", name="Warnings")
     expect(warnings).to_contain_text("<img src=x onerror=alert(1)>'\\u202e")
     expect(warnings.locator("img, b")).to_have_count(0)
-    warnings.get_by_role("button", name="Copy").first.click()
-    assert shlex.split(page.evaluate("navigator.clipboard.readText()")) == [
-        "allsource",
-        "groups",
-        "show",
-        MARKUP,
-    ]
+    command = copied(page, warnings.get_by_role("button", name="Copy").first)
+    assert shlex.split(command) == ["allsource", "groups", "show", MARKUP]
 
 
 def made_up(count, changes=(), **fields):

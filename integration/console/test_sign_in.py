@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Page, expect
 
+from integration.console.events import append, expect_numbers, open_view, run
 from integration.console.nodes import USERS_FILE, Nodes, running
 
 SignIn = Callable[..., None]
@@ -81,4 +83,31 @@ def test_signing_in_is_optional_while_anonymous_callers_are_allowed(page: Page, 
         expect(page.get_by_text("no access")).to_be_visible()
         page.get_by_role("button", name="Sign out").click()
         expect(members).to_be_visible()
+        page.close()
+
+
+def test_a_session_over_tls_continues_through_another_member(
+    page: Page, tmp_path: Path, allowed_errors: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allowed_errors += [r"status of 401 .*/v1/me$", "net::ERR_", "status of 503"]
+    with running(tmp_path, 3, uses_tls=True, auth={"users_file": USERS_FILE}) as nodes:
+        token = nodes.add_user("lin", {"roles": ["read"]})
+        append(nodes, "encrypted", 2)
+        open_view(page, nodes, "/stream", id="encrypted", live=1)
+        assert page.url.startswith("https://")
+        page.get_by_label("Access token").fill(token)
+        page.keyboard.press("Enter")
+        expect_numbers(page, [2, 1])
+
+        nodes.kill("n1")
+        nodes.append("encrypted", {"type": "Noted", "data": {}}, node="n2")
+        expect_numbers(page, [3, 2, 1])
+        expect(page.get_by_role("status", name="Connection")).to_contain_text("n1 is not responding")
+
+        page.get_by_role("link", name="Browse").click()
+        expect(page.get_by_role("region", name="Events", exact=True)).to_be_visible()
+        for variable in ("ALLSOURCE_CA", "CURL_CA_BUNDLE"):
+            monkeypatch.setenv(variable, str(nodes.process.settings.tls.peer_ca))
+        for language in ("curl", "Python"):
+            assert run(page, page, language, token).count("Noted") == 3
         page.close()

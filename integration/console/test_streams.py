@@ -18,10 +18,9 @@ from integration.console.events import (
     link,
     open_view,
     rows,
-    running_snippet,
+    run,
     stored,
 )
-from integration.harness import CLIENT_SECRET, PATIENCE_S
 
 MARKUP = "<img src=x onerror=alert(1)>"
 EXACT = '{"b":12345678901234567890123,"2":1.0,"1":[1e999,-0,"\\u00e9\\"}],"],\n "b":{},"data":null}'
@@ -32,14 +31,6 @@ def append_text(cluster, stream, data, metadata="null", type="Noted"):
     path = f"/v1/streams/-/events?{urlencode({'id': stream})}"
     status, answer = cluster.call("POST", path, body.encode())
     assert status == 201, answer
-
-
-def run(page, within, language, secret=CLIENT_SECRET):
-    """Copy a snippet and run it. Returns its output."""
-    with running_snippet(page, within, language, secret) as process:
-        output, _ = process.communicate(timeout=PATIENCE_S)
-    assert process.returncode == 0
-    return output
 
 
 def confirm(page, name, action):
@@ -60,6 +51,7 @@ def test_search_follows_the_typed_prefix_and_has_pages(page, cluster):
     link(page, "Next").click()
     expect(found).to_have_text([f"{{find}}-{n}" for n in range(50, 60)])
     expect(link(page, "Next")).to_be_disabled()
+    page.reload()
     link(page, "Previous").click()
     expect(found).to_have_count(50)
 
@@ -196,7 +188,7 @@ def test_every_name_works_and_stays_text(page, cluster, allowed_errors):
         append_text(
             cluster, name, json.dumps(name), json.dumps({MARKUP: "\u202e"}, ensure_ascii=False), MARKUP
         )
-    open_view(page, cluster, "/streams")
+    open_view(page, cluster, "/streams", prefix="none")  # so that each link is a result of its own search
     for name in names:
         page.get_by_label("Prefix").fill(name)
         link(page, name).click()
@@ -337,6 +329,7 @@ def test_a_user_is_offered_only_what_is_granted(page, secured, sign_in):
     expect(changes).to_have_count(0)
     for route, name in [("/stream", "other-1"), ("/tag", "shared"), ("/partition", "0"), ("/live", "")]:
         open_view(page, secured, route, id=name)
+        expect(page.get_by_role("heading", level=1)).to_contain_text(name or "All events")
         expect(page.get_by_text("Your grants do not cover")).to_be_visible()
     link(page, "ours-").click()
     expect(page.get_by_role("status", name="Live view")).to_have_text("Live")

@@ -42,7 +42,9 @@ def test_a_kill_appears_live_and_its_incident_zooms_the_chart(page, cluster):
     lost, led = kill_and_see(page, cluster, "n3")
     pause = re.search(r"after ([\d.]+ m?s)", lost.text_content())[1]
     expect(page.get_by_role("img", name="leader of each partition")).to_contain_text(pause)
-    assert page.locator(f"[data-partition='{led[0]}'] .outage rect").last.bounding_box()["width"] >= 2
+    # In one step, because the chart is redrawn every second.
+    widths = "(row) => [...document.querySelectorAll(row)].map((bar) => bar.getBoundingClientRect().width)"
+    assert page.evaluate(widths, f"[data-partition='{led[0]}'] .outage rect")[-1] >= 2
 
     lost.focus()
     page.keyboard.press("Enter")
@@ -58,10 +60,12 @@ def test_a_kill_appears_live_and_its_incident_zooms_the_chart(page, cluster):
         return end - start
 
     before, box = length(), page.get_by_role("img", name="leader of each partition").bounding_box()
+    zoomed = page.url
     page.mouse.move(box["x"] + 0.4 * box["width"], box["y"] + 200)
     page.mouse.down()
     page.mouse.move(box["x"] + 0.7 * box["width"], box["y"] + 200)
     page.mouse.up()
+    expect(page).not_to_have_url(zoomed)
     assert length() < before / 2
     page.get_by_role("link", name="Back to live").click()
     expect(page.get_by_role("link", name="15 min")).to_have_attribute("aria-current", "true")
@@ -200,3 +204,20 @@ def test_responses_of_any_nodes_become_one_list_of_incidents(page, cluster):
     page.goto(cluster.url("/timeline"))
     found = {name: page.evaluate(INCIDENTS, responses) for name, (responses, _) in HISTORIES.items()}
     assert found == {name: expected for name, (_, expected) in HISTORIES.items()}
+
+
+def test_a_leader_that_is_elected_again_is_not_called_new(page, cluster):
+    page.goto(cluster.url("/timeline"))
+    stall = report(*KILL[:4], (1700, "n1", "up"), (1750, 1, "n1"))
+    effect = page.evaluate(
+        """async (response) => {
+          const { merged } = await import("./lib/history.js");
+          const { incidentsOf } = await import("./lib/incidents.js");
+          return incidentsOf(merged(null, response)).at(-1).effect;
+        }""",
+        stall,
+    )
+    assert re.findall(r"(\d+) partitions? had .*?(new|same) .*? (\d+) ms", effect) == [
+        ("1", "new", "30"),
+        ("1", "same", "750"),
+    ]

@@ -174,7 +174,8 @@ function incident(kind, time, node, outages, cause, effect) {
 }
 
 function recovery(outages) {
-  const sentence = (some, one, many) => {
+  const ended = outages.filter((one) => one.after);
+  const sentence = (some, one, many = one) => {
     const number = partitionCount(some);
     // An outage that began or ended outside the known history is longer than what was seen of it.
     const isPartial = some.some(({ before, after, isOpen }) => !before || !(after || isOpen));
@@ -182,9 +183,10 @@ function recovery(outages) {
     return number ? [`${plural(number, "partition")} ${number === 1 ? one : many} ${length}.`] : [];
   };
   return [
-    ...sentence(outages.filter((one) => one.after), "had a new leader after", "had new leaders after"),
+    ...sentence(ended.filter((one) => one.after !== one.before), "had a new leader after", "had new leaders after"),
+    ...sentence(ended.filter((one) => one.after === one.before), "had the same leader again after"),
     ...sentence(outages.filter((one) => one.isOpen), "has had no leader for", "have had no leader for"),
-    ...sentence(outages.filter((one) => !one.after && !one.isOpen), "had no leader for", "had no leader for"),
+    ...sentence(outages.filter((one) => !one.after && !one.isOpen), "had no leader for"),
   ].join(" ");
 }
 

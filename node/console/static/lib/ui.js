@@ -5,6 +5,7 @@ import { h, name as userText, nodes, svg } from "./dom.js";
 import { nodeColor } from "./session.js";
 
 const TOAST_MS = 4000;
+const PRESSED_MS = 50;
 
 /** Outlines in a 16 by 16 box. Each state has its own shape, so colour is never the only signal. */
 const ICONS = {
@@ -214,11 +215,20 @@ export function confirmTyped({ title, body, name, action }) {
   });
 }
 
+/** The timers of the updates that wait for the end of a click, by element. */
+const postponed = new WeakMap();
+
 /**
  * Replace those children of an element that differ from the given ones. The keyboard focus and the scroll
  * positions of tables carry over. An equal child stays in place, with its old listeners.
+ * The update waits while a link or button in the element is pressed, because replacing it would lose the click.
  */
 export function update(element, ...children) {
+  clearTimeout(postponed.get(element));
+  if (element.querySelector("a:active, button:active")) {
+    postponed.set(element, setTimeout(() => update(element, children), PRESSED_MS));
+    return element;
+  }
   const focused = document.activeElement;
   const focusPath = element.contains(focused) ? pathTo(focused, element) : null;
   const scrolled = [...element.querySelectorAll(".table-scroll")].map((one) => [pathTo(one, element), one.scrollLeft]);

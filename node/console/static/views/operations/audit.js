@@ -6,6 +6,7 @@ import { count, plural, time } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
 import { href } from "../../lib/router.js";
 import { badge, card, empty, errorBox, loading, nodeLabel, table, update } from "../../lib/ui.js";
+import { sourceLink } from "../streams/links.js";
 
 const PAGE_SIZE = 25;
 const POLL_MS = 3000;
@@ -58,7 +59,7 @@ function row({ type, timestamp, data }) {
     record.times > 1 && `${count(record.times)} times`,
     record.missing > 0 && `${plural(record.missing, "earlier record")} only in the node's log`,
   ].filter(Boolean);
-  const stream = record.stream && h("a", { href: href("/stream", { id: record.stream }) }, name(record.stream));
+  const stream = record.stream && sourceLink("stream", record.stream);
   return [
     h("span", { class: "nowrap" }, time(record.at ?? timestamp, { date: true })),
     h("div", { class: "audit-action" },

@@ -49,8 +49,10 @@ export function liveCard(source, prefix, types, signal) {
       if (state === shownState) return;
       shownState = state;
       update(status, badge(...STATES[state]));
-      pause.hidden = state === "failed";
-      if (state === "failed") failure.append(errorBox(error, () => go(current().path, current().params)));
+      if (state !== "failed") return;
+      running = null;
+      pause.hidden = waiting.hidden = true;
+      failure.append(errorBox(error, () => go(current().path, current().params)));
     },
   };
   const follow = source ? sourceFollower(source, types, sink) : prefixFollower(selection, sink);

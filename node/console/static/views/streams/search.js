@@ -115,7 +115,10 @@ function listing(found, prefix, after) {
   }
   const link = (start) => href("/streams", { prefix, after: start });
   const next = found.length > PAGE_STREAMS && link(streams.at(-1).stream);
+  // The browser's history entry keeps the way back across a reload.
+  for (const pair of history.state?.previousPages ?? []) previousPages.set(...pair);
   if (next) previousPages.set(next, link(after));
+  if (after) history.replaceState({ previousPages }, "");
   const links = { First: after && link(null), Previous: previousPages.get(link(after)), Next: next };
   const columns = [
     { label: "Stream", class: "stream-name" },
