@@ -348,10 +348,17 @@ class HasDatabasePath(Protocol):
 _S = TypeVar("_S", bound=HasDatabasePath)
 
 
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """The frames of a traceback hold cursors and handles for as long as the error exists. A cursor keeps
+    obsolete files on the disk, erased data included, and a database with a cursor cannot close."""
+    while error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        error = error.__cause__
+
+
 def noted_fault(owner: HasDatabasePath, error: Exception) -> AllsourceError:
-    """Like `fault_of`, but also records corruption. Raise the result at once: storing it in a variable
-    creates a cycle with its traceback that keeps cursors alive, and a database with a cursor cannot close.
-    """
+    """Like `fault_of`, but also records corruption, and releases the cursors of the failed call."""
+    _drop_tracebacks(error)
     fault = fault_of(error, owner.path)
     if isinstance(fault, Corrupt):
         owner.note_damage(fault)
@@ -372,8 +379,10 @@ def named_faults(method: Callable[Concatenate[_S, _P], _R]) -> Callable[Concaten
                 raise noted_fault(self, error) from error
             if isinstance(error, DbClosedError | OSError):
                 raise fault_of(error, self.path) from error
-            if isinstance(error, Corrupt) and type(error.__cause__) is Exception:
-                self.note_damage(error)
+            if isinstance(error, Corrupt):
+                _drop_tracebacks(error)
+                if type(error.__cause__) is Exception:
+                    self.note_damage(error)
             raise
 
     return wrapper

@@ -639,12 +639,11 @@ class RocksStorage:
         if cursor.valid():
             found = cursor.key().startswith(keys.partition_prefix(partition))
             return keys.index_of(cursor.key()) if found else 0
-        try:
+        with suppress(Exception):
             cursor.status()
-        except Exception:
-            # The seek hit a corrupt block, which holds the end of this log or the data after it.
-            return self._last_index_by_lookup(partition)
-        return 0
+            return 0
+        # The seek hit a corrupt block, which holds the end of this log or the data after it.
+        return self._last_index_by_lookup(partition)
 
     def _last_index_by_lookup(self, partition: int) -> int:
         """Binary search with point lookups. Past the end, Bloom filters avoid 99 of 100 block reads."""

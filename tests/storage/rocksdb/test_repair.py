@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import shutil
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, DiskFull
+from allsource.storage.rocksdb import purge
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import check_equal
@@ -274,3 +276,32 @@ def test_without_free_space_nothing_is_copied(path: Path) -> None:
     storage._pressure = room
     assert storage.repair_step(1000)
     storage.close()
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda storage, partition: storage.entries(partition, 1, 100, 1 << 30),
+        lambda storage, partition: storage.records(partition, 1, 100, 1 << 30),
+        lambda storage, partition: storage.check(partition, 1, 1 << 30),
+        lambda storage, partition: storage.repair_step(1 << 30),
+    ],
+    ids=["entries", "records", "check", "repair_step"],
+)
+def test_an_error_that_is_kept_does_not_keep_the_corrupt_file(path, read, monkeypatch):
+    """The file may hold erased data. A node seldom collects an error that is in a reference cycle."""
+    monkeypatch.setattr(purge, "DELETION_WAIT_S", 10.0)
+    corrupt, errors = biggest_table(path), []
+    with closing(open_rocks(path)) as storage:
+        damaged = damaged_partitions(storage)
+        for partition in range(4):
+            try:
+                read(storage, partition)
+            except Corrupt as error:
+                errors.append(error)
+        assert errors
+        storage.drop(*damaged)
+        while storage.repair_step(1 << 20):
+            pass
+        storage.purge()
+        assert not corrupt.exists()
