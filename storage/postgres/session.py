@@ -77,6 +77,8 @@ class Session:
     projection: Projection
     has_deletions: bool
     """Whether the schema had log format 3 when it was opened."""
+    has_dropped: bool
+    """Whether a partition's log had ever been dropped by then."""
 
     def __init__(
         self, target: Target, wanted: SchemaOwner, *, fsync: bool, lock_timeout_s: float = LOCK_TIMEOUT_S
@@ -123,6 +125,7 @@ class Session:
             await connection.fetchval("SELECT log_format FROM store") == FORMAT_WITH_DELETIONS
         )
         self._log_ids = await read_log_ids(connection, partitions + 1)
+        self.has_dropped = any(log_id != partition for partition, log_id in self._log_ids.items())
         self.projection = Projection(self.target, self._connect, self._log_ids)
         self._log_copy = LogCopy(self._log_ids)
         self.projection.advance(dict(commits))

@@ -114,7 +114,7 @@ class PostgresStorage:
         self.partition_count = partition_count
         self.identity = session.identity
         self.has_deletions = session.has_deletions
-        self._removals = int(self.has_deletions)
+        self._removals = int(self.has_deletions or session.has_dropped)
         """Counts the calls that removed data. An earlier process may have left some in the files."""
         self._log_purged = self._events_purged = 0
         self._fault: StorageFault | None = None
@@ -163,6 +163,7 @@ class PostgresStorage:
     def _allow_deletions(self) -> None:
         if not self.has_deletions:
             self.has_deletions = self._layers[0].needs_deletions = True
+            self._removals += 1  # an earlier process may have truncated entries with the deleted data
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
         self._check_writable()
@@ -240,6 +241,7 @@ class PostgresStorage:
         self._read.drop(gone)
         self._layers[0].of(partition).truncate(first)
         log.truncate(first, end)
+        self._removals += 1
 
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
         self._check_writable()

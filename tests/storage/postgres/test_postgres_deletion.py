@@ -14,7 +14,7 @@ import pytest
 from allsource.storage.embedded import scavenging
 from allsource.storage.model import deletions
 from allsource.storage.model.append import AppendRequest, append_part
-from allsource.storage.model.entry import GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
+from allsource.storage.model.entry import EVENTS, GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
 from allsource.storage.model.errors import (
     EventIdConflict,
     NotFound,
@@ -433,3 +433,29 @@ def test_a_purge_leaves_a_nodes_erased_data_in_no_file(server):
         check_lookups(writer.storage)
     finally:
         writer.storage.close()
+
+
+@pytest.mark.parametrize("removal", ["drop", "truncation"])
+def test_a_purge_removes_the_bytes_of_entries_that_were_never_rewritten(server, removal):
+    """Their events may be erased on other nodes, without a deletion record in this store."""
+    url, marker = f"{server.dsn}&schema={removal}", token_hex(12)
+    storage = open_postgres(url)
+    try:
+        writer = Writer(storage)
+        append = writer.decide(AppendRequest((append_part(A, marked(marker), "any", compress=False),)))
+        entry = make_entry(
+            partition=P, index=1, term=1, kind=EVENTS, first_position=1, timestamp_us=1, appends=[append]
+        )
+        storage.write([PartitionWrite(P, HardState(1, "", 0), None, [entry])])
+        storage.sync()
+        assert files_with(server, marker)
+        if removal == "drop":
+            storage.drop(P)
+            storage.close()
+            storage = open_postgres(url)
+        else:
+            storage.write([PartitionWrite(P, truncate_from=1)])
+        storage.purge()
+        assert files_with(server, marker) == set()
+    finally:
+        storage.close()
