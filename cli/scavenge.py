@@ -37,12 +37,12 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     """Remove deleted and erased data from the nodes' files.
 
     Nodes also do this in the background. This command makes them do all of it now: apply the retention
-    policies, rewrite their logs, prune old moves of marks, and purge their files. Release 103af6a cannot
-    open a store that has been scavenged.
+    policies, rewrite their logs, prune old moves of marks, and purge their files. This ends the option to
+    roll back to release 103af6a, even if nothing was deleted.
 
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
-    Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups and
-    exports are outside the cluster, and keep their copies.
+    Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
+    exports and the data directories of removed nodes are outside the cluster, and keep their copies.
     """
     if wait and dry_run:
         raise click.UsageError("--dry-run starts nothing, so there is nothing to --wait for")
@@ -65,10 +65,10 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
         if checkpoints:
             say("remove a checkpoint with `allsource checkpoint NAME --remove`")
         if has_problems:
-            say("the scavenge is incomplete; run it again when these nodes are healthy")
+            say("the scavenge is incomplete; run it again when these problems are solved")
         if ok:
             say("no file of any node holds data that was deleted before this scavenge")
-        say("backups and exports made before this scavenge keep their copies")
+        say("earlier backups and exports, and the data directories of removed nodes, keep their copies")
     elif not dry_run and not has_problems:
         say("the nodes are scavenging; `allsource scavenge --wait` confirms the result")
     return int(not ok)
@@ -139,7 +139,10 @@ class _Node:
 
 async def _run(target: Target, *, starts: bool, waits: bool) -> list[_Node]:
     async with target.connect() as client:
-        status = ClusterStatus.read(await client.cluster())
+        described = await client.cluster()
+        status = ClusterStatus.read(described)
+        if not described.get("has_deletions"):
+            note("note: after a scavenge, the cluster cannot be rolled back to release 103af6a")
         for _ in range(ATTEMPTS):
             nodes = await _scavenge(target, status, starts=starts, waits=waits)
             if not waits or any(node.problems for node in nodes):

@@ -7,19 +7,22 @@ event loop. The copy is made in a thread, which holds the GIL for some milliseco
 
 A client chooses a name, never a path: checkpoints are stored under `checkpoints/` in the data directory.
 Their number is limited (`limits.checkpoints_max`), because each keeps old files on the disk. They are never
-removed automatically.
+removed automatically. The file PURGED in each says which deleted data it does not hold (`Purged`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from allsource.node.cut import CutParticipant
 from allsource.node.replica.member import ServingNode
+from allsource.node.replica.scavenger import Purged
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
     check_checkpoint_limit,
@@ -29,9 +32,12 @@ from allsource.storage.files.checkpoint import (
     remove_checkpoint,
 )
 from allsource.storage.files.cut import Cut, write_cut
-from allsource.storage.files.directory import CHECKPOINTS
+from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED
+from allsource.storage.files.durable import explained, write_durably
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, CheckpointsUnsupported, Overloaded
+
+_PURGED = "PURGED"
 
 
 class Checkpoints:
@@ -78,11 +84,13 @@ class Checkpoints:
             if cut is not None:
                 await self._cuts.catch_up(cut)
             self._save_commits()
-            member = self._member()
+            member, purged = self._member(), self._purged()
             with (
                 nullcontext() if member is None or cut is None else member.scavenger.cuts.checkpointing(cut)
             ):
                 await asyncio.to_thread(self._take, place, cut)
+            if purged == self._purged():  # otherwise the copy may have caught a new replica
+                await asyncio.to_thread(_write_purged, place, purged)
             return self._metadata(await asyncio.to_thread(read_checkpoint, place))
 
     async def remove(self, name: str) -> dict[str, Any]:
@@ -111,6 +119,24 @@ class Checkpoints:
         found = await asyncio.to_thread(list_checkpoints, self._data_dir / CHECKPOINTS)
         return {"node": self._node_id, "checkpoints": [self._metadata(one) for one in found]}
 
+    async def copies(self) -> tuple[list[tuple[dict[str, Any], Purged]], list[Path]]:
+        """Every copy of the store in the data directory: the checkpoints, as JSON and with what they do not
+        hold, and the paths of all others, such as unfinished or unreadable checkpoints."""
+        return ([], []) if self._storage.no_checkpoints else await asyncio.to_thread(self._find_copies)
+
+    def _find_copies(self) -> tuple[list[tuple[dict[str, Any], Purged]], list[Path]]:
+        folder = self._data_dir.absolute() / CHECKPOINTS
+        with explained(folder, "read"):
+            paths = set(folder.iterdir() if folder.is_dir() else ()) - {folder / "lost+found"}
+            paths.update(folder.parent.glob(f".*{UNFINISHED}"))
+            listed = {folder / one.name: one for one in list_checkpoints(folder)}
+        checkpoints = [(self._metadata(one), _read_purged(path)) for path, one in listed.items()]
+        return checkpoints, sorted(paths.difference(listed))
+
+    def _purged(self) -> Purged:
+        member = self._member()
+        return Purged() if member is None else member.scavenger.purged()
+
     def _check_supported(self) -> None:
         if why := self._storage.no_checkpoints:
             raise CheckpointsUnsupported(f"this node makes no checkpoints: {why}")
@@ -123,3 +149,15 @@ class Checkpoints:
             "taken": info.taken or None,
             "size_bytes": info.size_bytes,
         }
+
+
+def _write_purged(checkpoint: Path, purged: Purged) -> None:
+    with suppress(OSError):  # the checkpoint is complete without it, and counts as holding deleted data
+        write_durably(checkpoint / _PURGED, msgspec.json.encode(purged) + b"\n")
+
+
+def _read_purged(checkpoint: Path) -> Purged:
+    try:
+        return msgspec.json.decode((checkpoint / _PURGED).read_bytes(), type=Purged)
+    except (OSError, ValueError):
+        return Purged()

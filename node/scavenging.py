@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime
 from typing import Any
 
 from allsource.cluster.protocol.requests import StreamPage
 from allsource.node.checkpoints import Checkpoints
 from allsource.node.reconcile.reconciler import NEWEST, map_in
 from allsource.node.replica.member import ServingNode
+from allsource.node.replica.scavenger import Purged
 from allsource.node.requests.internal import asked
-from allsource.storage.model.errors import CheckpointsUnsupported, NoOwner, NotFound
+from allsource.storage.model.errors import NoOwner, NotFound
 
 
 class Scavenging:
@@ -36,19 +36,16 @@ class Scavenging:
     async def report(self) -> dict[str, Any]:
         """The scavenger's state, and the checkpoints that may hold deleted data, as JSON."""
         scavenger = self._serving().scavenger
-        try:
-            listed = (await self._checkpoints.listed())["checkpoints"]
-        except CheckpointsUnsupported:
-            listed = []
-        holding = [one for one in listed if scavenger.may_hold_deleted(_seconds(one["taken"]))]
-        return {"node": self._node_id, **scavenger.report(), "checkpoints": holding}
+        report = scavenger.report()  # first, so that the listing has every copy from before the purge
+        checkpoints, others = await self._checkpoints.copies()
+        if others and scavenger.may_hold_deleted(Purged()):
+            strays = [f"{path} is not a complete checkpoint; remove it yourself" for path in others]
+            report["problems"] = [*report["problems"], *strays]
+        holding = [one for one, purged in checkpoints if scavenger.may_hold_deleted(purged)]
+        return {"node": self._node_id, **report, "checkpoints": holding}
 
     def _serving(self) -> ServingNode:
         member = self._member()
         if member is None:
             raise NoOwner("this node has not joined its cluster yet")
         return member
-
-
-def _seconds(time: str | None) -> float | None:
-    return None if time is None else datetime.fromisoformat(time).timestamp()

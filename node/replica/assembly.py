@@ -244,6 +244,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
                 quarantine=driver.quarantine,
                 refusal=context.deletion_refusal,
                 apply_policies=retention.apply_now,
+                map_version=lambda: reconciler.map.version,
                 loop=context.loop,
                 steady_us=clocks.steady,
                 wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),

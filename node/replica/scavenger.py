@@ -8,6 +8,9 @@ as that pays. A *complete* purge, which leaves the data in no file, runs at most
 A request first asks each partition's leader for its newest deletion record. It is finished when every local
 replica has cleared that record and the files are purged, or when it can name what prevents that.
 
+A checkpoint stores what had been purged when it was taken (`Purged`). It may hold deleted data if any
+partition has a newer deletion record, including a partition that has since moved to another node.
+
 Nothing runs in a store that has never deleted, until an operator asks: the first rewrite raises the store's
 format, which older releases cannot open.
 """
@@ -51,7 +54,7 @@ _PRUNED_PER_ROUND = 20_000
 """Entries in each partition, so that the first pruning of a long log does not delay deletions."""
 _PURGE_REST = 4
 """After a background purge, the next one waits this many times as long as it took."""
-_KEY = "scavenger"
+_KEY, _ABSENT_KEY = "scavenger", "scavenger-absent"
 
 
 class _Stored(NamedTuple):
@@ -62,7 +65,26 @@ class _Stored(NamedTuple):
     cleared: tuple[tuple[int, int, int], ...] = ()
     """What that purge covered: the partition, the replica's number and its last cleared record."""
     clean_since_s: int = 0
-    """When the first purge that covered the same ended. Later checkpoints hold none of the data."""
+    """When it ended. Only release 74fe1e89 reads this."""
+
+
+class _Absent(NamedTuple):
+    """The partitions of which this node had no replica when the last complete purge began."""
+
+    map_version: int = -1
+    """Under a newer cluster map, the node may have received and dropped a replica since."""
+    partitions: tuple[int, ...] = ()
+
+
+class Purged(msgspec.Struct, frozen=True):
+    """What the files of a store, or of a copy of it, are known not to hold. The default is nothing."""
+
+    replica_id: str = ""
+    """The id of the data directory. Another one may have other deletion records with the same versions."""
+    cleared: tuple[tuple[int, int, int], ...] = ()
+    """The partition, the replica's number, and the last deletion record whose data is gone."""
+    absent: frozenset[int] = frozenset()
+    """The partitions of which the files hold no data."""
 
 
 def share_to_keep_up(least: int, worked_us: int, took_us: int, arrived_in_us: int) -> int:
@@ -88,6 +110,7 @@ class Scavenger:
         quarantine: Callable[[int, Corrupt], None],
         refusal: Callable[[], AllsourceError | None],
         apply_policies: Callable[[], Awaitable[None]],
+        map_version: Callable[[], int],
         loop: asyncio.AbstractEventLoop,
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
@@ -103,6 +126,7 @@ class Scavenger:
         self._quarantine = quarantine
         self._refusal = refusal
         self._apply_policies = apply_policies
+        self._map_version = map_version
         self._loop = loop
         self._steady_us = steady_us
         self._wall_us = wall_us
@@ -111,6 +135,10 @@ class Scavenger:
         self.cuts = CutGuard(storage, self._commits, steady_us)
         stored = storage.get_meta(_KEY)
         self._stored = None if stored is None else msgspec.msgpack.decode(stored, type=_Stored)
+        absent = storage.get_meta(_ABSENT_KEY)
+        self._absent = _Absent() if absent is None else msgspec.msgpack.decode(absent, type=_Absent)
+        self._newest: dict[int, int | str] = {}
+        """By partition, the result of `_newest_record` for the newest request."""
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -152,7 +180,7 @@ class Scavenger:
         except AllsourceError as error:  # what is already deleted can still be removed
             self._unapplied = [f"the retention policies were not applied: {error.message}"]
         if self._stored is None:
-            self._save(_Stored())
+            self._save(_Stored(), _Absent())
         self._requested = max(self._requested + 1, self._wall_us())
         self._wake()
 
@@ -170,12 +198,28 @@ class Scavenger:
             "purged_at": stored.purged_s,
         }
 
-    def may_hold_deleted(self, taken_s: float | None) -> bool:
-        """Whether a copy of the store from this time, or from an unknown one, may hold deleted data."""
-        stored, cleared = self._stored or _Stored(), self._cleared()
-        if any(self._pending.values()) or cleared != stored.cleared:
-            return True
-        return bool(cleared) and (taken_s is None or taken_s <= stored.clean_since_s)
+    def purged(self) -> Purged:
+        """What a copy of the store that is made now does not hold."""
+        absent = self._absent.partitions if self._absent.map_version == self._map_version() else ()
+        return Purged(
+            self._storage.identity.replica_id,
+            (self._stored or _Stored()).cleared,
+            frozenset(absent).difference(self._kept),
+        )
+
+    def may_hold_deleted(self, copy: Purged) -> bool:
+        """Whether a copy of the store may hold deleted data. The deletions in partitions that this node
+        does not host are known as of the newest request."""
+        if copy.replica_id != self._storage.identity.replica_id:
+            copy = Purged()
+        covered = {p: record for p, number, record in copy.cleared if self._kept.get(p) == number}
+
+        def has_newer_record(partition: int) -> bool:
+            confirmed = self._newest.get(partition, 0)
+            local = progress_of(self._storage, partition).cleared + self._pending.get(partition, 0)
+            return isinstance(confirmed, str) or max(confirmed, local) > covered.get(partition, 0)
+
+        return any(has_newer_record(p) for p in self._partitions if p not in copy.absent)
 
     def figures(self) -> dict[str, int]:
         """The values for `/metrics`."""
@@ -239,9 +283,8 @@ class Scavenger:
     async def _serve(self) -> list[str]:
         """Carry out a request. Returns what prevents its completion."""
         self._state = "waiting"
-        hosted = [partition for partition in self._partitions if partition in self._kept]
-        found = await asyncio.gather(*map(self._newest_record, hosted))
-        newest = dict(zip(hosted, found, strict=True))
+        found = await asyncio.gather(*map(self._newest_record, self._partitions))
+        self._newest = newest = dict(enumerate(found))
         began_us, seen, moved_at = self._wall_us(), None, self._loop.time()
         commits = self._commits()
         while True:
@@ -286,11 +329,11 @@ class Scavenger:
             return ""
         if isinstance(record, str):
             return record
-        if progress_of(self._storage, partition).cleared >= record:
-            return ""
-        if partition not in self._replica.core.groups:
+        if record and partition not in self._replica.core.groups:  # its records may be of a lost history
             return "the replica is corrupt or has moved, and is not erased yet"
-        return "the replica has not received the newest deletion"
+        if progress_of(self._storage, partition).cleared < record:
+            return "the replica has not received the newest deletion"
+        return ""
 
     async def _round(
         self, prune_until_us: int, *, is_requested: bool, at_least: Mapping[int, int] | None = None
@@ -385,14 +428,15 @@ class Scavenger:
         self._purged_entries = entries
 
     async def _purge_completely(self) -> None:
-        before, cleared, began_s = self._stored or _Stored(), self._cleared(), self._wall_us() // 1_000_000
+        cleared, began_s = self._cleared(), self._wall_us() // 1_000_000
+        absent = _Absent(self._map_version(), tuple(p for p in self._partitions if p not in self._kept))
         await self._purge(complete=True)
-        since_s = before.clean_since_s if cleared == before.cleared else self._wall_us() // 1_000_000
-        self._save(_Stored(began_s, cleared, since_s))
+        self._save(_Stored(began_s, cleared, self._wall_us() // 1_000_000), absent)
 
-    def _save(self, stored: _Stored) -> None:
-        self._storage.put_meta({_KEY: msgspec.msgpack.encode(stored)})
-        self._stored = stored
+    def _save(self, stored: _Stored, absent: _Absent) -> None:
+        encode = msgspec.msgpack.encode
+        self._storage.put_meta({_KEY: encode(stored), _ABSENT_KEY: encode(absent)})
+        self._stored, self._absent = stored, absent
 
     # -- the state of the partitions
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import replace
+from pathlib import Path
+from random import Random
 
 import pytest
 import structlog
@@ -11,10 +14,16 @@ import structlog
 from allsource.cli import scavenge as command
 from allsource.cli.app import run
 from allsource.cli.control.cluster import write_config
+from allsource.cli.control.ports import free_ports
 from allsource.client import NewEvent
+from allsource.cluster.membership.changes import apply, founding_map, members_of
+from allsource.cluster.membership.cluster_map import MemberState
 from allsource.config.load import load_settings
+from allsource.config.schema import NodeSettings
 from allsource.node.replica.scavenger import Scavenger
 from allsource.storage.model.errors import UpgradeRequired
+from allsource.storage.model.events import BINARY
+from tests.node.members import streams_in
 from tests.node.test_daemon import Nodes
 from tests.waiting import until
 
@@ -72,6 +81,76 @@ async def test_only_a_checkpoint_that_may_hold_deleted_data_is_reported(nodes, c
     capsys.readouterr()
     assert await allsource(nodes, "scavenge", "--wait") == 1
     assert "checkpoints/monday" in capsys.readouterr().out
+
+
+async def test_a_checkpoint_is_clean_from_a_scavenge_until_the_next_deletion(nodes):
+    await erase_a_marker(nodes)
+    assert await allsource(nodes, "scavenge", "--wait") == 0
+    assert await allsource(nodes, "checkpoint", "monday") == 0
+    assert await allsource(nodes, "scavenge", "--wait") == 0
+    await erase_a_marker(nodes, "another")
+    assert await allsource(nodes, "scavenge", "--wait") == 1
+
+
+async def test_every_other_copy_in_the_data_directory_is_reported(nodes, capsys):
+    data = nodes.settings.node("n1").data_dir
+    assert await allsource(nodes, "checkpoint", "unreadable") == 0
+    (data / "checkpoints/unreadable/FORMAT").write_text("garbage")
+    (data / "checkpoints/monday.tar").write_text("an archive")
+    for name in ("checkpoints/.tuesday.unfinished", ".scratch.unfinished", "checkpoints/lost+found"):
+        (data / name).mkdir()
+    assert await allsource(nodes, "scavenge", "--wait") == 0  # nothing was ever deleted
+    await erase_a_marker(nodes)
+    capsys.readouterr()
+    assert await allsource(nodes, "scavenge", "--wait", "--json") == 1
+    (report,) = json.loads(capsys.readouterr().out)["nodes"]
+    named = {Path(problem.split()[0]).name for problem in report["problems"]}
+    assert named == {"unreadable", "monday.tar", ".tuesday.unfinished", ".scratch.unfinished"}
+
+
+async def test_a_partition_that_moved_away_is_erased_from_its_old_node(nodes, tmp_path, capsys):
+    """The erased events share a blob file with so much other data that the move does not rewrite it."""
+    random, streams = Random(1), [streams_in(partition, 1, 2)[0] for partition in range(2)]
+    ports, old = free_ports(2), nodes.settings.node("n1")
+    new = NodeSettings("n2", old.host, *ports, tmp_path / "n2")
+    grown = replace(nodes.settings, nodes=(old, new))
+    moved = next(
+        p for p in range(2) if "n2" in apply(founding_map(nodes.settings), members_of(grown), 1).nodes_of(p)
+    )
+    secrets = [random.randbytes(size) for size in (48, 5000)]
+
+    def holders():
+        files = [path for path in old.data_dir.rglob("*") if path.is_file()]
+        return {path.parent for path in files if any(one[:48] in path.read_bytes() for one in secrets)}
+
+    async with nodes.client() as client:
+        await client.append(streams[1 - moved], NewEvent("T", random.randbytes(700_000), encoding=BINARY))
+        for secret in secrets:
+            await client.append(streams[moved], NewEvent("T", secret, encoding=BINARY))
+        assert await allsource(nodes, "checkpoint", "before") == 0
+        nodes.settings = grown
+        await nodes.start("n2")
+        reconciler = nodes.running["n1"].parts.participation.member.reconciler
+        await until(lambda: reconciler.copy_of(moved) is None)
+        await until(lambda: reconciler.map.member("n2").state is MemberState.MEMBER)
+        await client.erase(streams[moved])
+    capsys.readouterr()
+    assert await allsource(nodes, "scavenge", "--wait") == 1
+    assert "checkpoints/before" in capsys.readouterr().out
+    assert holders() == {old.data_dir / "checkpoints/before/db"}
+    assert await allsource(nodes, "checkpoint", "before", "--remove", "--on", "n1") == 0
+    assert await allsource(nodes, "checkpoint", "after") == 0
+    assert await allsource(nodes, "scavenge", "--wait") == 0
+    assert holders() == set()
+
+
+async def test_the_command_says_when_it_ends_the_option_to_roll_back(nodes, capsys):
+    for option in ("--dry-run", "--wait"):
+        assert await allsource(nodes, "scavenge", option) == 0
+        assert "103af6a" in capsys.readouterr().err
+    await erase_a_marker(nodes)
+    assert await allsource(nodes, "scavenge", "--wait") == 0
+    assert "103af6a" not in capsys.readouterr().err
 
 
 async def test_a_dry_run_and_bad_arguments_start_nothing(nodes, capsys):

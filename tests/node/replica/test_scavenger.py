@@ -6,6 +6,7 @@ import asyncio
 from uuid import uuid4
 
 import pytest
+from msgspec.structs import replace
 
 from allsource.cluster.protocol.requests import ReadMark, ReadStream
 from allsource.config.schema import ScavengeSettings
@@ -213,11 +214,49 @@ async def test_a_failed_purge_is_reported_and_repeated(monkeypatch):
             await append(cluster)
             await delete(cluster)
             assert await requested(cluster) == ["no room"]
-            assert service.may_hold_deleted(1 << 40)
+            assert service.may_hold_deleted(before := service.purged())
         await until(lambda: service.report()["purged_at"])
         assert service.figures()["scavenge_failures"]
-        assert service.may_hold_deleted(0)
-        assert not service.may_hold_deleted(1 << 40)
+        assert service.may_hold_deleted(before)
+        assert not service.may_hold_deleted(service.purged())
+
+
+async def test_a_copy_is_judged_by_the_deletions_of_all_partitions_and_by_no_clock():
+    async with Cluster(2, partitions=PARTITIONS, replication_factor=1) as cluster:
+        services = {node: member.scavenger for node, member in cluster.members.items()}
+        await append(cluster)
+        before = {node: service.purged() for node, service in services.items()}
+        for node, service in services.items():
+            assert await requested(cluster, node) == []
+            assert not service.may_hold_deleted(before[node])
+        cluster.ahead_us.update(dict.fromkeys(services, -3_600_000_000))
+        await delete(cluster)
+        for node, service in services.items():
+            assert await requested(cluster, node) == []
+            assert service.may_hold_deleted(before[node])
+            assert not service.may_hold_deleted(service.purged())
+            assert service.may_hold_deleted(replace(service.purged(), replica_id="another directory"))
+
+
+async def test_a_newer_map_voids_what_a_purge_showed_about_partitions_of_other_nodes():
+    async with Cluster(2, partitions=PARTITIONS, replication_factor=1) as cluster:
+        member = cluster.members["n1"]
+        assert await requested(cluster) == []
+        assert member.scavenger.purged().absent
+        await member.controller.change(lambda now: now.with_rows(list(map(now.nodes_of, range(3)))))
+        assert not member.scavenger.purged().absent
+
+
+async def test_the_deletion_records_of_a_replica_out_of_service_prove_nothing(monkeypatch):
+    """After a forced recovery, the cluster may have other records with the same versions."""
+    async with nodes(3) as cluster:
+        await append(cluster)
+        await delete(cluster)
+        assert await requested(cluster, "n3") == []
+        monkeypatch.setattr(scavenger, "STALL_S", 0.05)
+        monkeypatch.setattr(cluster.members["n3"].controller.eraser, "look", lambda: None)
+        cluster.members["n3"].driver.quarantine(0, Corrupt("a bad block"))
+        assert len(await requested(cluster, "n3")) == 1
 
 
 async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
