@@ -1,16 +1,19 @@
 """The names of a consumer group's streams, marks and event types.
 
-A group's own stream records that the group exists and whether it is paused. The group also has a stream of
-parked (dead-lettered) events in each partition, so that one atomic append can park an event and move the
-group's mark past it.
+A group's own stream records that the group exists, its filter, and whether it is paused. The group also has
+a stream of parked (dead-lettered) events in each partition, so that one atomic append can park an event and
+move the group's mark past it.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections.abc import Sequence
 
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.partition import GROUPS, check_name, partition_of
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM, check_name, partition_of
+from allsource.storage.model.snapshots import is_scoped_snapshot
 
 NAME_BYTES_MAX = 64
 ATTEMPTS_BASE = 1024
@@ -36,6 +39,15 @@ def is_group_event(stream: str, event_type: str) -> bool:
     """Whether a consumer group wrote this event about itself. In log format 1, applications could use any
     stream name, so the name alone does not decide it."""
     return stream.startswith(GROUPS) and event_type in _TYPES
+
+
+def is_bookkeeping(stream: str, event_type: str) -> bool:
+    """Whether the library wrote this event for itself, so that no handler expects it."""
+    return (
+        is_group_event(stream, event_type)
+        or is_scoped_snapshot(stream, event_type)
+        or stream == POLICY_STREAM
+    )
 
 
 def group_exists(newest_type: str) -> bool:
@@ -80,6 +92,16 @@ def owner_of_mark(mark: str) -> str:
     return mark[len(_MARKS) :].partition("/")[0] if mark.startswith(_MARKS) else mark
 
 
+def sets_position(marks: Sequence[Mark]) -> bool:
+    """Whether these marks are a claim, reset, skip or deletion of a group. In between, a position only
+    advances. Scavenging keeps these moves, so a restore to any time finds a position that is not too
+    far."""
+    if len(marks) < 2:
+        return False
+    group, names = owner_of_mark(marks[0].name), {mark.name for mark in marks}
+    return mark_of_group(group) in names and (claim_mark(group) in names or skip_mark(group) in names)
+
+
 def attempts_mark(name: str) -> str:
     """The name of the mark that counts unfinished attempts to handle events, and records where."""
     return f"{_MARKS}{name}/attempts"
@@ -116,7 +138,8 @@ def is_in_scope(stream: str, scope: int) -> bool:
 
 
 def skip_mark(name: str) -> str:
-    """The name of the mark that stores a skip until a member has applied it to its table."""
+    """The name of the mark that stores a skip until a member has applied it to its table and to its
+    parked events."""
     return f"{_MARKS}{name}/skip"
 
 

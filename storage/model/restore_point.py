@@ -16,7 +16,7 @@ from typing import NamedTuple
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
 from allsource.storage.model.forced import committed_append
-from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark
+from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark, sets_position
 from allsource.storage.model.log import PartitionState, PartitionWrite
 
 MARGIN_US = 2_000_000
@@ -133,11 +133,13 @@ class GroupRewind:
         self._horizon_us = horizon_us
         self._groups: dict[str, tuple[int, Mark]] = {}
         """By group: its lowest position since the horizon, and its newest mark."""
+        self._is_scavenged = False
 
     def read(self, entries: Sequence[Entry]) -> None:
         """Take the next entries."""
         if self._horizon_us is not None:
             for entry in entries:
+                self._is_scavenged |= entry.needs_deletions
                 for append in entry.appends:
                     self._moved(append.marks, is_late=entry.timestamp_us > self._horizon_us)
 
@@ -150,6 +152,8 @@ class GroupRewind:
                 self._groups.pop(group, None)  # the group has no position until it begins
             elif is_late and group in self._groups:
                 self._groups[group] = min(self._groups[group][0], mark.position), mark
+            elif is_late and self._is_scavenged and not sets_position(marks):
+                self._groups[group] = 0, mark  # release 74fe1e89 pruned all earlier moves
             else:
                 self._groups[group] = mark.position, mark
 

@@ -10,7 +10,8 @@ are three passes, each with its own cursor (`Progress`):
    only occupy positions and have no index rows. The record that it superseded goes too. Two hollow parts of
    a stream stay: the first carries its creation time, and the last deleted one may carry its newest version
    and its tag's newest number.
-3. **Prune.** A move of a mark is removed once a later move is committed.
+3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
+   resets stay (`groups.sets_position`).
 
 An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term. Every step is
 idempotent and stores its progress atomically with its changes, so a crash only repeats work.
@@ -47,6 +48,7 @@ from allsource.storage.model.entry import (
     make_entry,
     make_gap,
 )
+from allsource.storage.model.groups import sets_position
 from allsource.storage.model.log import StreamSlice, progress_key
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
 from allsource.storage.model.retention_sizes import Log
@@ -281,9 +283,11 @@ class Scavenge:
     def _append(
         self, entry: Entry, ordinal: int, append: Append, placed: Sequence[PlacedPart]
     ) -> NewAppend:
-        marks = tuple(
-            mark for mark in append.marks if not self._is_superseded(mark.name, entry.index, ordinal)
-        )
+        marks = append.marks
+        if not sets_position(marks):
+            marks = tuple(
+                mark for mark in marks if not self._is_superseded(mark.name, entry.index, ordinal)
+            )
         parts = append.parts
         if parts and parts[0].stream.startswith(DELETIONS) and not marks:
             gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)

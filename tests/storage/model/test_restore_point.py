@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from allsource.storage.model.entry import EVENTS, Append, Mark, NewAppend, make_entry
-from allsource.storage.model.groups import attempts_mark, deleted_mark, mark_of_group
+from allsource.storage.model.groups import attempts_mark, claim_mark, deleted_mark, mark_of_group
 from allsource.storage.model.restore_point import (
     MARGIN_US,
     GroupRewind,
@@ -97,7 +97,7 @@ def test_an_idle_cluster_rewinds_nothing():
     assert point.no_cut
 
 
-def rewound(*moves):
+def rewound(*moves, rewritten=False):
     """The marks that rewind to time 100 after these `(time, mark, ...)`."""
     rewind = GroupRewind(100)
     for index, (time, *marks) in enumerate(moves, 1):
@@ -109,6 +109,7 @@ def rewound(*moves):
             first_position=1,
             timestamp_us=time,
             appends=[NewAppend(Append((), tuple(marks)), ())],
+            rewritten=rewritten,
         )
         rewind.read([entry])
     return rewind.marks()
@@ -130,6 +131,11 @@ def test_a_reset_after_the_horizon_is_kept():
 def test_a_group_that_began_after_the_horizon_returns_to_its_start():
     claimed = (110, at(0, 1), Mark(deleted_mark("g"), 1, 0))
     assert rewound(claimed, (111, at(40)), (120, at(45))) == {"g": at(40, 3)}
+
+
+def test_a_group_whose_earlier_moves_were_pruned_returns_to_the_beginning():
+    assert rewound((110, at(40)), rewritten=True) == {"g": at(0, 3)}
+    assert rewound((110, at(40), Mark(claim_mark("g"), 0, 2)), rewritten=True) == {}
 
 
 def test_a_deleted_group_stays_deleted():
