@@ -26,6 +26,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    Lag,
     ListStreams,
     MarkState,
     MemberBeat,
@@ -35,6 +36,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     Pong,
+    ReadLag,
     ReadMark,
     ReadPartition,
     ReadRequest,
@@ -92,6 +94,7 @@ class Op(IntEnum):
     READ_STATS = 10
     PING = 11
     ON_BEHALF = 12
+    READ_LAG = 13
 
 
 class Row(NamedTuple):
@@ -239,6 +242,21 @@ REQUESTS = (
         ReadStats,
         {"partition": UINT, "after": STR, "local": BOOL, "token": STR},
     ),
+    _request(
+        Op.READ_LAG,
+        "read a lag",
+        ReadLag,
+        {
+            "partition": UINT,
+            "position": UINT,
+            "prefix": STR,
+            "types": TYPES,
+            "not_types": TYPES,
+            "notices": BOOL,
+            "local": BOOL,
+            "token": STR,
+        },
+    ),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -343,6 +361,12 @@ RESULTS = (
             "newest_update_us": UINT,
             "next_after": STR,
         },
+    ),
+    _result(
+        Op.READ_LAG,
+        "a lag",
+        Lag,
+        {"partition": UINT, "last_position": UINT, "events": UINT, "is_exact": BOOL},
     ),
 )
 

@@ -19,6 +19,7 @@ from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.pages import WITH_NOTICES as WITH_NOTICES
 from allsource.storage.model.pages import PageRead as PageRead
 from allsource.storage.model.pages import PartitionPage as PartitionPage
@@ -95,7 +96,28 @@ class ReadStats(NamedTuple):
     token: str = ""
 
 
-LogRead = PageRead | ReadMark | ListStreams | ReadStats
+class ReadLag(NamedTuple):
+    """Count the events after a position that a consumer group with this filter can still get."""
+
+    partition: int
+    position: int
+    prefix: str = ""
+    types: tuple[str, ...] = ()
+    not_types: tuple[str, ...] = ()
+    notices: bool = False
+    local: bool = False
+    token: str = ""
+
+    @classmethod
+    def of(cls, partition: int, position: int, wanted: GroupFilter, *, local: bool = False) -> ReadLag:
+        """The request for a group's filter. With more types than a read can name, it counts all types."""
+        types = wanted.types if len(wanted.types) <= TYPES_MAX else ()
+        return cls(
+            partition, position, wanted.prefix, types, wanted.not_types[:TYPES_MAX], wanted.notices, local
+        )
+
+
+LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag
 """The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | MemberBeat
 
@@ -184,6 +206,15 @@ class StatsPage(NamedTuple):
     """As in `StreamsPage`."""
 
 
+class Lag(NamedTuple):
+    """The response to `ReadLag`. The count of a long backlog is an estimate, which is at least 1."""
+
+    partition: int
+    last_position: int
+    events: int
+    is_exact: bool
+
+
 @dataclass(slots=True, frozen=True)
 class ClusterView:
     """The cluster as one node sees it, as the JSON of `GET /v1/cluster`."""
@@ -204,6 +235,7 @@ Result = (
     | MarkState
     | StreamsPage
     | StatsPage
+    | Lag
     | MemberShare
     | ClusterView
     | Pong

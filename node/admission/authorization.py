@@ -21,6 +21,7 @@ from allsource.cluster.protocol.requests import (
     OnBehalf,
     PassOn,
     Ping,
+    ReadLag,
     ReadMark,
     ReadPartition,
     ReadStats,
@@ -136,7 +137,7 @@ def _has_nothing(rights: Rights) -> bool:
     return rights.read_streams.is_empty and rights.consume.is_empty and "ops" not in rights.roles
 
 
-def _read_all(rights: Rights, request: ReadPartition | ListStreams) -> MissingGrant | None:
+def _read_all(rights: Rights, request: ReadPartition | ListStreams | ReadLag) -> MissingGrant | None:
     """Check access to all streams with the prefix."""
     prefix = request.prefix
     if prefix[:1] == OWN:
@@ -171,6 +172,10 @@ def _read_stats(rights: Rights, request: ReadStats) -> MissingGrant | None:
         if rights.read_streams.covers_all() or "ops" in rights.roles
         else MissingGrant("read", "all streams")
     )
+
+
+def _read_lag(rights: Rights, request: ReadLag) -> MissingGrant | None:
+    return None if "ops" in rights.roles else _read_all(rights, request)
 
 
 def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
@@ -211,6 +216,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     MemberBeat: _beat,
     ListStreams: _read_all,
     ReadStats: _read_stats,
+    ReadLag: _read_lag,
     DescribeCluster: _allow_any_user,
     Ping: _allow_any_user,
     PassOn: _for_nodes,

@@ -35,6 +35,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     Pong,
+    ReadLag,
     ReadMark,
     ReadPartition,
     ReadRequest,
@@ -376,7 +377,7 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
         return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
         check_name(request.name, "a mark")
-    if isinstance(request, ReadPartition | ListStreams):
+    if isinstance(request, ReadPartition | ListStreams | ReadLag):
         check_beginning(request.prefix, "prefix")
     if isinstance(request, ListStreams | ReadStats):
         check_beginning(request.after, "after")

@@ -19,6 +19,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    Lag,
     ListStreams,
     MarkState,
     MemberBeat,
@@ -26,6 +27,7 @@ from allsource.cluster.protocol.requests import (
     PartitionPage,
     Ping,
     Pong,
+    ReadLag,
     ReadMark,
     ReadPartition,
     ReadStats,
@@ -63,6 +65,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
     MemberBeat: MemberShare,
     ListStreams: StreamsPage,
     ReadStats: StatsPage,
+    ReadLag: Lag,
     DescribeCluster: ClusterView,
     Ping: Pong,
 }

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from allsource.cluster.protocol.listing import limit_of, rows_of
 from allsource.cluster.protocol.requests import (
+    Lag,
     ListStreams,
     LogRead,
     MarkState,
     PartitionPage,
+    ReadLag,
     ReadMark,
     ReadStats,
     StatsPage,
@@ -19,9 +21,11 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     TagPage,
 )
+from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.reader import LogReader
 
-Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage
+Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage | Lag
 
 STREAMS_MAX: int = 500
 """The most streams that one page examines."""
@@ -40,6 +44,8 @@ class Pages(LogReader):
             return StreamsPage(partition, rows_of(request, found), next_after)
         if isinstance(request, ReadStats):
             return self._stats(request, bound)
+        if isinstance(request, ReadLag):
+            return self._lag(request, bound)
         return self.page(request, partition, bound)
 
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:
@@ -49,6 +55,14 @@ class Pages(LogReader):
         if found is None:
             return MarkState(partition, name, 0, 0, 0)
         return MarkState(partition, name, found.position, found.generation, found.index)
+
+    def _lag(self, request: ReadLag, bound: int) -> Lag:
+        partition = request.partition
+        wanted = GroupFilter(request.prefix, request.types, request.not_types, request.notices)
+        backlog = Backlog(self._log, partition, bound, self.deletions.at(partition, bound), wanted)
+        last = self.last_position(partition, bound)
+        count = backlog.count(request.position + 1, last)
+        return Lag(partition, last, count.events, count.is_exact)
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
         found, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)

@@ -36,6 +36,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    Lag,
     ListStreams,
     MarkState,
     MemberBeat,
@@ -45,6 +46,7 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     Ping,
     Pong,
+    ReadLag,
     ReadMark,
     ReadPartition,
     ReadStats,
@@ -144,6 +146,7 @@ REQUESTS: list[Request] = [
     OnBehalf("orders", AppendRequest((AppendPart("account-1", -1, CHUNKS),), 3, MARKS[:1])),
     OnBehalf("ü", ReadStream("account-1", 3)),
     OnBehalf("orders", PassOn(MemberBeat("billing", "a member", (5,)))),
+    ReadLag(3, 2, "order-", ("Paid",), ("Viewed",), True),
 ]
 
 RUN = Run("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -171,6 +174,7 @@ RESULTS: list[Result | AllsourceError] = [
     MemberShare("billing", False, 3, (0, 31), ((0, "a member"), (31, "a member"), (5, "another"))),
     MemberShare("billing", True, 0, (), ()),
     Pong(),
+    Lag(3, 9, 7, False),
 ]
 
 

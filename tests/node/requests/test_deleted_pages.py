@@ -2,7 +2,14 @@
 
 import pytest
 
-from allsource.cluster.protocol.requests import ListStreams, ReadPartition, ReadStream, ReadTag, read_from
+from allsource.cluster.protocol.requests import (
+    ListStreams,
+    ReadLag,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+    read_from,
+)
 from allsource.config.schema import Limits
 from allsource.node.requests.read.pages import Pages
 from allsource.storage.memory import MemoryStorage
@@ -11,6 +18,7 @@ from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import OWN, tag_of
+from allsource.storage.reading import backlog
 from allsource.storage.reading.entries import RecentEntries
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, TAG, A, Writer
@@ -59,6 +67,10 @@ def check_reads(writer, pages, limit):
         until_us = writer.random.randint(1, bound)
         earlier = read_all(pages, ReadStream(stream, limit=limit, until_us=until_us), bound)[0]
         assert earlier == [event for event in own if event.timestamp_us <= until_us]
+    for prefix in ("", A):
+        after = writer.random.randrange(reads[0][2] + 1)
+        left = sum(event.position > after and event.stream.startswith(prefix) for event in live)
+        assert pages.answer(ReadLag(P, after, prefix), P, bound) == (P, reads[0][2], left, True)
     for request, expected, total in reads:
         for forward in (True, False):
             events, deleted, sent = read_all(pages, request._replace(forward=forward), bound)
@@ -107,3 +119,20 @@ def test_a_deletion_applies_from_its_commit_on():
     assert pages.answer(ReadStream(A, 2, waits=True), P, 2).deleted == 2
     with pytest.raises(StreamDeleted):
         pages.answer(ReadStream(A, waits=True), P, 3)
+
+
+def test_a_long_backlog_is_estimated_and_never_as_zero(monkeypatch):
+    writer = Writer(MemoryStorage(partition_count=PARTITIONS))
+    for stream, appends in ((STREAMS[1], 300), (A, 100)):
+        for _ in range(appends):
+            writer.write(writer.request(stream, 2))
+    monkeypatch.setattr(backlog, "PARTITION_WORK_BYTES", 30_000)
+
+    def lag():
+        return pages_of(writer.storage).answer(ReadLag(P, 0), P, writer.last)
+
+    assert (lag().events, lag().is_exact) == (800, False)
+    writer.remove(deletions.deletion(STREAMS[1]))
+    assert lag().events == pytest.approx(200, rel=0.25)
+    writer.remove(deletions.deletion(A))
+    assert (lag().events, lag().is_exact) == (1, False)

@@ -1,0 +1,105 @@
+"""The filter that is stored with a consumer group, and what it allows a member to do.
+
+A member passes over the events that its filter excludes, and the group's position moves with it. So only a
+member whose filter covers the stored one may hold partitions. A wider filter replaces the stored one at
+once. Any other replaces it only while no member is at work, and never if the group was widened from it: the
+restart of an old worker must not undo a deployment.
+
+The definition is the data of the newest `CREATED` event in the group's stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from allsource.storage.model.events import Event
+from allsource.storage.model.groups import CREATED
+
+WIDENINGS_MAX = 16
+"""How many narrower filters a definition remembers."""
+
+
+class GroupFilter(msgspec.Struct, frozen=True):
+    """The events that a group handles, as the arguments of `consumer` select them."""
+
+    prefix: str = ""
+    types: tuple[str, ...] = ()
+    not_types: tuple[str, ...] = ()
+    notices: bool = False
+
+    def matches_type(self, event_type: str) -> bool:
+        """Whether events of this type pass."""
+        return (not self.types or event_type in self.types) and event_type not in self.not_types
+
+    def covers(self, other: GroupFilter) -> bool:
+        """Whether every event that passes `other` passes this filter."""
+        if other.types:
+            has_types = all(map(self.matches_type, filter(other.matches_type, other.types)))
+        else:
+            has_types = not self.types and set(self.not_types) <= set(other.not_types)
+        return has_types and other.prefix.startswith(self.prefix) and self.notices >= other.notices
+
+    def __str__(self) -> str:
+        given = msgspec.json.decode(msgspec.json.encode(self))
+        return ", ".join(f"{name}={value!r}" for name, value in given.items() if value) or "all events"
+
+
+EVERYTHING = GroupFilter(notices=True)
+"""The widest filter, which stands in for one that is not stored."""
+
+
+class Definition(msgspec.Struct, frozen=True):
+    """What a group stores about itself."""
+
+    by: str = ""
+    """The member that stored it."""
+    filter: GroupFilter | None = None
+    """None after `reset_filter`, and in a group that only members of 74fe1e89 or earlier have joined."""
+    widened_from: tuple[GroupFilter, ...] = ()
+
+
+def definition_in(events: Iterable[Event]) -> Definition:
+    """The definition in the first of these events. It is empty if that event holds none."""
+    for event in events:
+        try:
+            return msgspec.json.decode(event.data if event.type == CREATED else b"{}", type=Definition)
+        except ValueError:  # any consumer of the group may append to its stream
+            break
+    return Definition()
+
+
+class Verdict(NamedTuple):
+    """What a member does about the stored definition."""
+
+    action: Literal["work", "wait", "conflict", "superseded"]
+    """`superseded`: it waits, and no member with the stored filter is left."""
+    definition: Definition | None = None
+    """What it must store before it works."""
+
+
+Activity = Literal["busy", "vacant", "unknown"]
+"""Whether other members hold partitions. It is unknown in a paused group, and soon after a failover."""
+
+
+def decide_filter(
+    stored: Definition, member: str, own: GroupFilter, others: Activity, *, is_waiting: bool
+) -> Verdict:
+    """`is_waiting`: the member has met a wider filter, whose members may still be at work."""
+    current = stored.filter
+    if current is None:
+        must_wait = is_waiting and others != "vacant"
+        return Verdict("wait") if must_wait else Verdict("work", Definition(member, own))
+    if own.covers(current):
+        if current.covers(own):
+            return Verdict("work")
+        return Verdict("work", Definition(member, own, (*stored.widened_from, current)[-WIDENINGS_MAX:]))
+    if others == "busy" and not current.covers(own):
+        return Verdict("conflict")
+    if others != "vacant":
+        return Verdict("wait")
+    if any(own.covers(old) and old.covers(own) for old in stored.widened_from):
+        return Verdict("superseded")
+    return Verdict("work", Definition(member, own))

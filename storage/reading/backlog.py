@@ -1,0 +1,90 @@
+"""Counts the events of a partition that a consumer group can still get.
+
+Only the log knows which of the events after a position are deleted or filtered out, and a backlog can have
+billions. So a count has a budget. It is exact as far as that reaches, and estimates the rest from entries
+at evenly spaced positions.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from allsource.storage.interface import Storage
+from allsource.storage.model.chunks import unpack_chunk
+from allsource.storage.model.deletions import DeletionView
+from allsource.storage.model.entry import Entry, PlacedPart
+from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.groups import is_bookkeeping
+from allsource.storage.model.partition import DELETIONS, OWN
+from allsource.storage.reading.filters import subject_of
+
+WORK_BYTES = 32 << 20
+"""The entry memory that the exact counts of all partitions may examine together."""
+PARTITION_WORK_BYTES = 4 << 20
+SAMPLES_MAX = 32
+
+
+class Count(NamedTuple):
+    """A number of events."""
+
+    events: int
+    is_exact: bool
+
+
+class Backlog:
+    """One count in a partition, as of the committed log index `bound`. Raises `Corrupt`."""
+
+    def __init__(
+        self, log: Storage, partition: int, bound: int, deletions: DeletionView | None, wanted: GroupFilter
+    ) -> None:
+        self._log, self._partition, self._bound = log, partition, bound
+        self._deletions, self._wanted = deletions, wanted
+        self._work = 0
+
+    def count(self, position: int, last: int) -> Count:
+        """Count the events from `position` to `last`, the newest. An estimate is never 0."""
+        log, events, entries = self._log, 0, 0
+        budget = min(PARTITION_WORK_BYTES, WORK_BYTES // log.partition_count)
+        while position <= last and self._work < budget:
+            for entry in log.entries(self._partition, self._index_of(position), self._bound, budget // 32):
+                events += self._in_entry(entry, position)
+                position, entries = entry.next_position, entries + 1
+                if self._work >= budget:
+                    break
+        rest = last + 1 - position
+        if rest <= 0:
+            return Count(events, True)
+        samples, share = min(SAMPLES_MAX, max(2, entries)), 0.0
+        for sample in range(samples):
+            index = self._index_of(position + rest * (2 * sample + 1) // (2 * samples))
+            (entry,) = log.entries_at(self._partition, [index])
+            share += self._in_entry(entry, 0) / entry.count
+        return Count(max(1, events + round(rest * share / samples)), False)
+
+    def _index_of(self, position: int) -> int:
+        index = self._log.index_of_position(self._partition, position)
+        assert index is not None
+        return index
+
+    def _in_entry(self, entry: Entry, position: int) -> int:
+        self._work += entry.memory_bytes
+        return sum(self._in_part(entry, placed, position) for placed in entry.placed())
+
+    def _in_part(self, entry: Entry, placed: PlacedPart, position: int) -> int:
+        part, wanted = placed.part, self._wanted
+        stream, skip = part.stream, max(0, position - placed.first_position)
+        if not part.chunks or skip >= part.count:
+            return 0
+        if stream.startswith(DELETIONS) and (wanted.notices or wanted.prefix[:1] != OWN):
+            return int(wanted.notices and subject_of(entry, placed, wanted.prefix) != "")
+        if not stream.startswith(wanted.prefix):
+            return 0
+        if self._deletions is not None:
+            skip = max(skip, self._deletions.state_of(stream).first_version - part.first_version)
+        types = {one for one in part.types if wanted.matches_type(one) and not is_bookkeeping(stream, one)}
+        if not types or len(types) == len(part.types):
+            return max(0, part.count - skip) if types else 0
+        chunks = entry.chunks(placed)
+        self._work += sum(chunk.raw_size for chunk in chunks)
+        rows = [row for chunk in chunks for row in unpack_chunk(chunk)]
+        return sum(row[1] in types for row in rows[skip:])
