@@ -7,12 +7,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import click
+import msgspec
 
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, require_terminal, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.selection import start_of
-from allsource.client import Client, ConsumerGroup, GroupState, NotFound, ParkedEvent
+from allsource.client import Client, ConsumerGroup, GroupPartition, GroupState, NotFound, ParkedEvent
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import printable
@@ -72,11 +73,15 @@ def list_(target: Target, as_json: bool) -> int:
 def echo_groups(states: Sequence[GroupState]) -> None:
     """Print one table row per group."""
     columns = ["group", "state", "members", "events behind"]
-    rows = [[state.name, state.status, str(len(state.members)), f"{state.lag:,}"] for state in states]
+    rows = [[state.name, state.status, str(len(state.members)), _lag_of(state)] for state in states]
     if any(state.failures for state in states):
         columns.append("last error")
         rows = [[*row, state.last_error or "-"] for row, state in zip(rows, states, strict=True)]
     echo_table("", columns, rows)
+
+
+def _lag_of(progress: GroupState | GroupPartition) -> str:
+    return f"{'' if progress.lag_is_exact else '~'}{progress.lag:,}"
 
 
 async def _states(target: Target) -> list[GroupState]:
@@ -97,17 +102,18 @@ async def states_of_groups(client: Client) -> list[GroupState]:
 @click.argument("name")
 @_JSON
 def show(target: Target, name: str, as_json: bool) -> int:
-    """Show each partition's member, position and lag, and the group's failures."""
+    """Show a group's filter, its failures, and each partition's member, position and lag."""
     state = _ask(target, name, lambda group: group.state())
     if as_json:
         echo_json(_as_json(state))
         return 0
-    say(f"group {state.name}: {state.status}, {state.lag:,} events behind")
+    say(f"group {state.name}: {state.status}, {_lag_of(state)} event{'s' * (state.lag != 1)} behind")
     rows = [
-        [str(one.partition), one.member or "-", f"{one.position:,}", f"{one.newest:,}", f"{one.lag:,}"]
+        [str(one.partition), one.member or "-", f"{one.position:,}", f"{one.newest:,}", _lag_of(one)]
         for one in state.partitions
     ]
     echo_table("", ("partition", "member", "handled up to", "newest", "behind"), rows)
+    say(f"filter: {state.filter or 'not stored yet'}")
     for failure in state.failures:
         say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
         if failure.position:
@@ -121,7 +127,9 @@ def _as_json(state: GroupState) -> dict[str, Any]:
     return {
         "group": state.name,
         "paused": state.paused,
+        "filter": msgspec.to_builtins(state.filter),
         "lag": state.lag,
+        "lag_is_exact": state.lag_is_exact,
         "partitions": partitions,
         "status": state.status,
         "last_error": state.last_error or None,
@@ -185,6 +193,20 @@ def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) 
     return 0
 
 
+@groups.command("reset-filter")
+@target_options
+@click.argument("name")
+def reset_filter(target: Target, name: str) -> int:
+    """Let a group return to a narrower filter.
+
+    Use this after you roll back a deployment that widened the filter. The group forgets its stored filter,
+    and takes the widest one among its members.
+    """
+    _ask(target, name, lambda group: group.reset_filter())
+    say(f"group {name} takes the widest filter among its members, and passes over all other events")
+    return 0
+
+
 @groups.command()
 @target_options
 @click.argument("name")
@@ -196,15 +218,18 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
     Use this to get past an event that the handler keeps failing on.
     """
 
-    async def change(group: ConsumerGroup) -> GroupState:
-        before = await group.state()
+    async def change(group: ConsumerGroup) -> tuple[GroupState, list[ParkedEvent]]:
+        before = await group.state(), await group.parked()
         await group.skip(partition, position)
         return before
 
-    before = _ask(target, name, change)
+    before, waiting = _ask(target, name, change)
     place = f"position {position} of partition {partition}"
     if before.partitions[partition].position >= position:
-        say(f"nothing was skipped: group {name} is already at or after {place}")
+        if any(one.partition == partition and one.position <= position for one in waiting):
+            say(f"group {name} drops the parked events up to {place} that are deleted, and no others")
+        else:
+            say(f"nothing was skipped: group {name} is already at or after {place}")
     else:
         say(f"group {name} continues after {place}")
         _say_if_idle(before)
@@ -243,7 +268,7 @@ def replay(target: Target, name: str, stream: str) -> int:
 
     before, count = _ask(target, name, change)
     if count:
-        say(f"{count} parked events will be delivered again to {name}")
+        say(f"{count} parked event{'s' * (count != 1)} will be delivered again to {name}")
         _say_if_idle(before)
     else:
         say(f"no parked events{f' of stream {stream}' if stream else ''}")

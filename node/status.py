@@ -30,7 +30,7 @@ from allsource.node.activity.traffic import stored_bytes
 from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
-from allsource.node.consumer_groups.idle import IdleGroups
+from allsource.node.consumer_groups.lag import GroupLags
 from allsource.node.observe.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.observe.prometheus import (
     ClockMetrics,
@@ -117,7 +117,7 @@ class NodeStatus:
         """Returns the newest log format that a member can read, if that is known."""
         self.insecure_callers = InsecureCallers()
         """The callers that this node accepts only in a transitional mode."""
-        self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
+        self._group_lags = GroupLags(settings.partitions, time.monotonic)
         self._recently_stored = shared(
             self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
         )
@@ -334,8 +334,11 @@ class NodeStatus:
         led = [
             partition for partition in range(self._settings.partitions) if member.core.is_leader(partition)
         ]
-        idle = self._idle_groups.behind(member.service.submit, led, busy)
-        return {**busy, **{name: GroupMetrics(0, behind) for name, behind in idle.items()}}
+        measured = {
+            name: GroupMetrics(busy[name].members if name in busy else 0, lag)
+            for name, lag in self._group_lags.measured(member.service.submit, led).items()
+        }
+        return {**busy, **measured}
 
     def membership_figures(self) -> MembershipMetrics:
         """Metrics of the cluster map in use, and of the reassignments in progress."""

@@ -3,7 +3,7 @@
     assignment    computes a balanced, sticky assignment
     coordinator   tracks one group's members and their partitions
     host          the groups that this node coordinates
-    idle          measures the lag of groups without members
+    lag           measures the lag of groups for the metrics
 
 All modules are pure: the caller supplies the time. The leader of the partition that holds the stream
 `$group/NAME` coordinates the group NAME. The assignment is not stored, because safety does not depend on

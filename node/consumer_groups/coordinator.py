@@ -43,7 +43,7 @@ class GroupMetrics(NamedTuple):
 
     members: int
     behind: int
-    """The lag in positions: as the members last reported it, or from the marks if there are no members."""
+    """The lag in events. Until the node has measured it, the positions that the members report."""
 
 
 class _Member:

@@ -71,6 +71,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.subscriptions.group_records import GroupFailure
@@ -98,6 +99,7 @@ __all__ = [
     "EventIdConflict",
     "EventsDeleted",
     "GroupFailure",
+    "GroupFilter",
     "GroupPartition",
     "GroupState",
     "HandlerFailed",

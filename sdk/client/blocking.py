@@ -21,6 +21,7 @@ from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in
 from allsource.client.blocking_subscription import BlockingSubscription
 from allsource.client.client import DEFAULT_BACKOFF, PACKED_PAGE_EVENTS, PAGE_EVENTS, Client
 from allsource.client.consuming.options import Backoff, Poison, Table
+from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage
 from allsource.config import compat
@@ -501,6 +502,8 @@ class BlockingClient:
         table: Table | None = None,
         on_deleted: OnDeleted = "skip",
         notices: bool = False,
+        total_concurrency: int | None = None,
+        prefetch_bytes: int = PREFETCH_BYTES,
     ) -> Callable[[_H], BlockingConsumer[_H]]:
         """See `Client.consumer`. The handler is a plain function that runs in threads, for several
         partitions at once. A `table` requires the asynchronous client."""
@@ -521,6 +524,8 @@ class BlockingClient:
             table=table,
             on_deleted=on_deleted,
             notices=notices,
+            total_concurrency=total_concurrency,
+            prefetch_bytes=prefetch_bytes,
         )
         return lambda handler: BlockingConsumer(self._thread, make(in_a_thread(handler)), handler)
 

@@ -149,6 +149,10 @@ class BlockingGroup:
         """See `ConsumerGroup.reset`."""
         self._wait(self._group.reset(start, partition))
 
+    def reset_filter(self) -> None:
+        """See `ConsumerGroup.reset_filter`."""
+        self._wait(self._group.reset_filter())
+
     def has_table(self) -> bool:
         """See `ConsumerGroup.has_table`."""
         return self._wait(self._group.has_table())

@@ -31,6 +31,7 @@ from allsource.client.cluster_map import Address
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Backoff, Options, Poison, Table
+from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
@@ -46,9 +47,11 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    Lag,
     MarkState,
     MemberShare,
     PartitionPage,
+    ReadLag,
     ReadPartition,
     ReadRequest,
     ReadStats,
@@ -67,6 +70,7 @@ from allsource.storage.model.arguments import flag, seconds, whole_number
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
 from allsource.storage.model.retention import (
     Policies,
@@ -721,6 +725,8 @@ class Client:
         table: Table | None = None,
         on_deleted: OnDeleted = "skip",
         notices: bool = False,
+        total_concurrency: int | None = None,
+        prefetch_bytes: int = PREFETCH_BYTES,
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
@@ -735,7 +741,9 @@ class Client:
         many events of one partition. `retry`: how a failing handler is retried. `poison`: what happens
         after the last attempt; `"stop"` raises `HandlerFailed`, and `"park"` parks the event and the later
         events of its stream. `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your
-        database. `on_deleted`, `notices`: as in `subscribe`.
+        database. `on_deleted`, `notices`: as in `subscribe`. `total_concurrency`: how many handler calls
+        run at once in all partitions of this member. `prefetch_bytes`: the memory for events that this
+        member has fetched and not handled.
 
         Without a `table`, an event may be handled again after a member dies or loses its partition.
         """
@@ -749,6 +757,8 @@ class Client:
             poison,
             table,
             on_deleted,
+            total_concurrency,
+            prefetch_bytes,
         ).check()
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
         return lambda handler: Consumer(access, options, handler)
@@ -771,7 +781,12 @@ class Client:
 
     @property
     def _access(self) -> Access:
-        return Access(self, self._feed, self._beat)
+        return Access(self, self._feed, self._beat, self._count_lag)
+
+    async def _count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
+        call = await self._start(ReadLag.of(partition, position, wanted), self._timeout_s)
+        lag: Lag = await call.future
+        return lag
 
     async def _beat(
         self,

@@ -12,13 +12,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Literal, NamedTuple, Protocol
 
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import InvalidRequest, MarkRefused, WrongExpectedVersion
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, MarkRefused, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.group_filter import EVERYTHING, Definition, GroupFilter
 from allsource.storage.model.groups import (
     PAUSED,
     REPLAY_ASKED,
@@ -37,8 +39,10 @@ from allsource.storage.subscriptions.group_records import (
     ParkedEvent,
     apply_link,
     current_failures,
+    defining,
     links_that_count,
     parked_event,
+    read_definition,
 )
 
 ABOVE_CLAIMS = 1000
@@ -82,9 +86,24 @@ class Assignment(Protocol):
 Write = Callable[[], Awaitable[object]]
 
 
-class GroupPartition(NamedTuple):
-    """A group's progress in one partition."""
+class CountedLag(Protocol):
+    """The count of a backlog (`Lag`)."""
 
+    @property
+    def last_position(self) -> int: ...
+
+    @property
+    def events(self) -> int: ...
+
+    @property
+    def is_exact(self) -> bool: ...
+
+
+CountLag = Callable[[int, int, GroupFilter], Awaitable[CountedLag]]
+"""Counts a partition's events after a position that pass a filter."""
+
+
+class _PartitionFields(NamedTuple):
     partition: int
     member: str
     """The member that holds it; empty if none does."""
@@ -93,10 +112,21 @@ class GroupPartition(NamedTuple):
     newest: int
     """The position of the partition's newest event."""
 
+
+class GroupPartition(_PartitionFields):
+    """A group's progress in one partition."""
+
+    _counted: CountedLag | None = None
+
     @property
     def lag(self) -> int:
-        """The number of unhandled positions, including events that the group's filter excludes."""
-        return max(0, self.newest - self.position)
+        """The number of stored events after `position` that pass the group's filter."""
+        return max(0, self.newest - self.position) if self._counted is None else self._counted.events
+
+    @property
+    def lag_is_exact(self) -> bool:
+        """False if `lag` is an estimate. A lag of 0 is always exact."""
+        return not self.lag if self._counted is None else self._counted.is_exact
 
 
 class _GroupFields(NamedTuple):
@@ -110,6 +140,8 @@ class GroupState(_GroupFields):
 
     failures: tuple[GroupFailure, ...] = ()
     """The failures that the group has not got past, at most one for each partition, newest first."""
+    filter: GroupFilter | None = None
+    """The stored filter; None if no member has stored one."""
 
     @property
     def last_error(self) -> str:
@@ -136,6 +168,11 @@ class GroupState(_GroupFields):
         """The total lag of all partitions."""
         return sum(one.lag for one in self.partitions)
 
+    @property
+    def lag_is_exact(self) -> bool:
+        """False if the lag of any partition is an estimate."""
+        return all(one.lag_is_exact for one in self.partitions)
+
 
 class GroupControl:
     """One consumer group. `beat` asks the coordinator of the named group for its assignment. `retry` runs
@@ -147,11 +184,13 @@ class GroupControl:
         store: GroupStore,
         ends: PartitionEnds,
         beat: Callable[[str], Awaitable[Assignment]],
+        count_lag: CountLag,
         retry: Callable[[Write], Awaitable[object]] = lambda write: write(),
     ) -> None:
         check_group(name)
         self.name = name
         self._store, self._ends, self._beat, self._retry = store, ends, beat, retry
+        self._count_lag = count_lag
 
     @property
     def _partitions(self) -> range:
@@ -160,19 +199,23 @@ class GroupControl:
     async def state(self) -> GroupState:
         """Return the member and the position of each partition, and the group's failures."""
         share = await self._beat(self.name)
-        holders = dict(share.holders)
+        holders, stored = dict(share.holders), (await read_definition(self._store, self.name)).filter
 
         async def one(partition: int) -> GroupPartition:
-            mark, newest = await asyncio.gather(
-                self._store.read_mark(partition, mark_of_group(self.name)),
-                self._ends.newest(Track("partition", partition)),
-            )
-            return GroupPartition(partition, holders.get(partition, ""), mark.position, newest)
+            position = (await self._store.read_mark(partition, mark_of_group(self.name))).position
+            try:
+                counted = await self._count_lag(partition, position, stored or EVERYTHING)
+                newest = counted.last_position
+            except (InvalidRequest, AccessDenied):  # an older node, or a user who may not read the events
+                counted, newest = None, await self._ends.newest(Track("partition", partition))
+            progress = GroupPartition(partition, holders.get(partition, ""), position, newest)
+            progress._counted = counted
+            return progress
 
         found = await asyncio.gather(*[one(partition) for partition in self._partitions])
         failures = await current_failures(self._store, self.name, len(self._partitions))
         state = GroupState(self.name, share.paused, tuple(found))
-        state.failures = failures
+        state.failures, state.filter = failures, stored
         return state
 
     async def pause(self) -> None:
@@ -183,6 +226,18 @@ class GroupControl:
         """Let the members continue."""
         await self._say(RESUMED)
 
+    async def reset_filter(self) -> None:
+        """Forget the stored filter and those that it was widened from. The widest filter among the members
+        takes its place."""
+        while True:
+            share = await self._beat(self.name)
+            events = defining(Definition(), paused=share.paused)
+            with suppress(WrongExpectedVersion):
+                await self._retry(
+                    partial(self._store.append, stream_of_group(self.name), events, share.version)
+                )
+                return
+
     async def _say(self, kind: str, expected: Expectation = "any") -> None:
         event = NewEvent.json(kind)
         await self._retry(lambda: self._store.append(stream_of_group(self.name), event, expected))
@@ -192,7 +247,8 @@ class GroupControl:
 
     async def skip(self, partition: int, position: int) -> None:
         """Skip every event up to a position, such as one on which the handler fails. A group that is
-        already past it does not move. Raises `InvalidRequest` if the partition has no such position yet."""
+        already past it does not move. Parked events stay, unless they are deleted. Raises `InvalidRequest`
+        if the partition has no such position yet."""
         newest = await self._ends.newest(Track("partition", self._checked(partition)))
         if whole_number("position", position) > newest:
             raise InvalidRequest(
@@ -209,22 +265,29 @@ class GroupControl:
 
     async def _move(self, partition: int, position: int, *, only_forward: bool = False) -> None:
         """Set a partition's mark, retrying if a member moves it concurrently."""
-        name = mark_of_group(self.name)
+        name, generation = mark_of_group(self.name), 0
         while True:
             found = await self._store.read_mark(partition, name)
-            if only_forward and found.position >= position:
-                return
-            generation = found.generation + ABOVE_CLAIMS  # and reset the count of crashes
+            target, skipped = position, 0
+            if only_forward:
+                if found.position >= position and not await self._has_parked(partition, position):
+                    return
+                pending = await self._store.read_mark(partition, skip_mark(self.name))
+                target, skipped = max(position, found.position), max(position, pending.position)
+            generation = max(generation, found.generation) + ABOVE_CLAIMS
             marks = [
-                Mark(name, position, generation),
-                Mark(attempts_mark(self.name), 0, generation),
-                Mark(skip_mark(self.name), position if only_forward else 0, generation),
+                Mark(name, target, generation),
+                Mark(attempts_mark(self.name), 0, generation),  # resets the count of crashes
+                Mark(skip_mark(self.name), skipped, generation),
             ]
             try:
                 await self._retry(lambda: self._store.move_marks(partition, marks))  # noqa: B023 (awaited here)
             except MarkRefused:
                 continue
             return
+
+    async def _has_parked(self, partition: int, until: int) -> bool:
+        return any(event.position <= until for event in await self._parked_in(partition))
 
     async def parked(self) -> list[ParkedEvent]:
         """Return the parked events that were not replayed, ordered by partition."""

@@ -1,4 +1,4 @@
-"""Reads what a consumer group records in its streams: that it exists, its parked events and its failures.
+"""Reads what a consumer group records in its streams: its definition, its parked events and its failures.
 
 Any consumer of a group may append to these streams. A malformed record is ignored, so that it cannot hide
 the state of this group or of others in a list.
@@ -16,11 +16,14 @@ import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import NotFound
-from allsource.storage.model.events import Event
+from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.group_filter import Definition, definition_in
 from allsource.storage.model.groups import (
+    CREATED,
     DELETED,
     FAILED,
     PARKED,
+    PAUSED,
     REPLAYED,
     attempted_position,
     attempts_mark,
@@ -131,6 +134,23 @@ async def newest_type(store: GroupReader, group: str) -> str:
     except NotFound:
         return ""
     return events[0].type if events else ""
+
+
+async def read_definition(store: GroupReader, group: str) -> Definition:
+    """The group's definition, which is empty if the group does not exist."""
+    with suppress(NotFound):
+        events = store.stream(stream_of_group(group), backward=True, types=[CREATED, DELETED], page=1)
+        async with aclosing(events):
+            async for event in events:
+                return definition_in([event])
+    return Definition()
+
+
+def defining(definition: Definition, *, paused: bool) -> list[NewEvent]:
+    """The events that store a definition. The newest event of the stream says whether the group is
+    paused."""
+    created = NewEvent.json(CREATED, msgspec.to_builtins(definition))
+    return [created, NewEvent.json(PAUSED)] if paused else [created]
 
 
 async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event, None]:

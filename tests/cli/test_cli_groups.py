@@ -79,7 +79,7 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
             worker.join()
     shown = groups("show", "billing").splitlines()
     assert shown[0].startswith("group billing: stopped")
-    assert len(shown) == 2 + 4
+    assert shown[2 + 4 :] == ["filter: prefix='order-'"]
     state = json.loads(groups("show", "billing", "--json"))
     assert [one["partition"] for one in state["partitions"]] == [0, 1, 2, 3]
     assert "after position 2 of partition 3" in groups("skip", "billing", "3", "2")

@@ -12,7 +12,7 @@ from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, MemberBeat
 from allsource.node import status as module
 from allsource.node.compiled import loading
-from allsource.node.consumer_groups import idle
+from allsource.node.consumer_groups import lag
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
 from allsource.storage.memory import MemoryStorage
@@ -76,11 +76,11 @@ async def test_storage_size_is_measured_once_a_second(monkeypatch: pytest.Monkey
         assert [view.describe()["stored_bytes"] for _ in range(3)] == [7, 7, 9]
 
 
-async def test_a_group_without_members_is_shown_with_its_lag(
+async def test_a_group_is_shown_with_its_lag(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Members report the lag, so the node must compute it after the last member has left."""
-    monkeypatch.setattr(idle, "LOOK_S", 0.1)
+    """The node counts it, whatever members report. The groups' own events do not count."""
+    monkeypatch.setattr(lag, "LOOK_S", 0.1)
 
     def shown() -> dict[str, GroupMetrics]:
         return {name: one for view in cluster.views.values() for name, one in view.group_figures().items()}
@@ -90,12 +90,12 @@ async def test_a_group_without_members_is_shown_with_its_lag(
             await cluster.ask("n1", append((stream_of_group(name), [NewEvent.json(kind)])))
         for partition in range(8):
             await cluster.ask("n1", append((streams_in(partition, 1)[0], events(2))))
-        await until(lambda: shown() == {"billing": GroupMetrics(0, 18)})
+        await until(lambda: shown() == {"billing": GroupMetrics(0, 16)})
         handled = [Mark(mark_of_group("billing"), 2, 1)]
         await cluster.ask("n1", marks_alone(*handled, partition=5))
-        await until(lambda: shown() == {"billing": GroupMetrics(0, 16)})
+        await until(lambda: shown() == {"billing": GroupMetrics(0, 14)})
         await cluster.ask("n1", MemberBeat("billing", "a worker", behind=7))
-        assert shown() == {"billing": GroupMetrics(1, 7)}
+        assert shown() == {"billing": GroupMetrics(1, 14)}
 
 
 def test_many_callers_share_one_cached_status() -> None:

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
@@ -163,7 +164,7 @@ class Groups:
 
 
 def _control(store: ServiceStore, name: str) -> GroupControl:
-    return GroupControl(name, store, store, store.beat)
+    return GroupControl(name, store, store, store.beat, store.count_lag)
 
 
 async def _existing(store: ServiceStore, name: str) -> GroupControl:
@@ -196,7 +197,9 @@ def _summary(state: GroupState, parked: list[int]) -> shapes.GroupSummary:
         "group": state.name,
         "status": state.status,
         "members": list(state.members),
+        "filter": msgspec.to_builtins(state.filter),
         "lag": state.lag,
+        "lag_is_exact": state.lag_is_exact,
         "parked": sum(parked),
         "last_error": state.last_error or None,
     }

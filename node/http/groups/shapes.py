@@ -12,8 +12,17 @@ from allsource.storage.model.arguments import NUMBER_MAX
 
 _Count = Annotated[int, Meta(ge=0)]
 _Lag = Annotated[
-    int, Meta(ge=0, description="The unhandled positions, including events that the group filters out.")
+    int, Meta(ge=0, description="The stored events that pass the group's filter and are not handled yet.")
 ]
+
+
+class StoredFilter(TypedDict):
+    """The events that a group handles. An empty field selects everything."""
+
+    prefix: str
+    types: list[str]
+    not_types: list[str]
+    notices: bool
 
 
 class GroupSummary(TypedDict):
@@ -22,7 +31,9 @@ class GroupSummary(TypedDict):
     group: str
     status: Literal["running", "failing", "stopped", "paused"]
     members: list[str]
+    filter: StoredFilter | None
     lag: _Lag
+    lag_is_exact: Annotated[bool, Meta(description="False if the lag is an estimate.")]
     parked: _Count
     last_error: str | None
 

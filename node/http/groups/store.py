@@ -11,10 +11,12 @@ from aiohttp import web
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
+    Lag,
     MarkState,
     MemberBeat,
     MemberShare,
     PartitionPage,
+    ReadLag,
     ReadMark,
     ReadPartition,
     ReadRequest,
@@ -24,6 +26,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     of_types,
 )
+from allsource.node.admission.authorization import refusal
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
@@ -34,12 +37,13 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.subscriptions import Track
 
 PAGE_EVENTS = 200
 """The largest page. A request reads one page of every partition at a time."""
 
-_R = TypeVar("_R", AppendResult, MarkState, MemberShare, PartitionPage, StreamPage, StreamsPage)
+_R = TypeVar("_R", AppendResult, MarkState, MemberShare, PartitionPage, StreamPage, StreamsPage, Lag)
 
 
 class EventPage(NamedTuple):
@@ -96,6 +100,15 @@ class ServiceStore:
     async def beat(self, group: str) -> MemberShare:
         """Ask the group's coordinator who holds the partitions."""
         return await self.ask(MemberBeat(group), MemberShare)
+
+    async def count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
+        """See `CountLag`."""
+        request = ReadLag.of(partition, position, wanted, local=self.local)
+        if denied := refusal(
+            self._caller.user, request
+        ):  # the caller did not ask for it, so it is not audited
+            raise denied
+        return await self.ask(request, Lag)
 
     async def newest(self, track: Track) -> int:
         if track.partition not in self._ends:

@@ -8,6 +8,8 @@
     await bill.run()
 
 consumer          keeps this process in the group, and takes the partitions that the coordinator assigns
+definition        decides whether this member's filter lets it take partitions
+prefetch          bounds the events that a member has fetched and not handled
 partition_worker  handles one partition, from its `claim` to its release
 attempts          retries the handler; progress tracks what is done, and parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it

@@ -20,6 +20,7 @@ from allsource.client.consuming.options import Context, Handle, Options, ReplayC
 from allsource.client.consuming.parking import CRASHED, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.table_parking import TableParking
+from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
 
 AHEAD = 8
@@ -40,7 +41,8 @@ Record = Callable[[int | None], Awaitable[None]]
 
 
 class Attempts:
-    """Runs the handler for one partition. Once `given_up` is set, no further attempt starts."""
+    """Runs the handler for one partition. Once `given_up` is set, no further attempt starts. Each call
+    takes one of the `member_slots`, which all partitions share."""
 
     def __init__(
         self,
@@ -52,7 +54,9 @@ class Attempts:
         isolation: Isolation,
         record: Record,
         given_up: asyncio.Event,
+        member_slots: asyncio.Semaphore,
     ) -> None:
+        self._member_slots = member_slots
         self._options = options
         self._handle = handle
         self._claim = claim
@@ -67,8 +71,8 @@ class Attempts:
         self._now = asyncio.get_running_loop().time
         self._alone_until = self._now() + ALONE_S
         self._has_begun = False
-        self.failure: HandlerFailed | None = None
-        """The handler failure that ended work on the partition."""
+        self.failure: HandlerFailed | EventsDeleted | None = None
+        """The failure that ended work on the partition."""
         if claim.suspect:
             _log.warning(
                 "group %s: a member ended abruptly at event %d of partition %d or soon after it; the next "
@@ -98,7 +102,9 @@ class Attempts:
         `failure`. Raises `PartitionLost` and `RetryAbandoned`."""
         if self._parking.by_stream:
             for stream in {event.stream for event in events if self._parking.holds_up(event)}:
-                await self._parking.next_event_of(stream)  # deleted events do not hold up their stream
+                await self.next_parked(stream)  # deleted events do not hold up their stream
+            if self.failure is not None:
+                return False
         if self.is_careful and events[0].position >= self._claim.suspect:
             self._careful -= 1
             if not self._parking.holds_up(events[0]):
@@ -114,6 +120,27 @@ class Attempts:
             else:
                 free.append(event)
         return not free or await self._handle_free(free)
+
+    async def next_parked(self, stream: str) -> Event | None:
+        """`Parking.next_event_of`. Deleted events that must not be dropped are a `failure`."""
+        try:
+            return await self._parking.next_event_of(stream)
+        except EventsDeleted as error:
+            self.stop_at(error)
+            self._given_up.set()
+            return None
+
+    def stop_at(self, deleted: EventsDeleted) -> None:
+        """Record as the `failure` that the group has missed events."""
+        partition, count, last = (deleted.details[key] for key in ("partition", "count", "last"))
+        self.failure = self.failure or EventsDeleted(
+            f"group {self._options.group!r}: {count} event(s) of partition {partition} were deleted before"
+            f" the group handled them. To continue, skip to position {last} of that partition, or run with"
+            ' on_deleted="skip"',
+            count=count,
+            partition=partition,
+            last=last,
+        )
 
     async def _handle_free(self, events: list[Event], crashes: int | None = None) -> bool:
         error = await self._attempt(events, crashes=crashes)
@@ -155,9 +182,10 @@ class Attempts:
         error = await self._attempt([event], is_replay=True)
         if error is not None and not (table is not None and await table.is_replayed(event)):
             return False
-        await self._parking.replayed(event.stream, event.position)
-        if table is not None:
-            await table.end_replay()
+        if table is None:
+            await self._parking.replayed(event.stream, event.position)
+        else:
+            await table.record_replay(event)
         return True
 
     async def _attempt(
@@ -174,7 +202,7 @@ class Attempts:
         attempt = 1
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
-            async with self._places:
+            async with self._places, self._member_slots:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
                     if self._given_up.is_set():
@@ -234,15 +262,15 @@ class Attempts:
             f"group {self._options.group!r}: the handler failed {attempts} times at event {event.version} "
             f"of stream {event.stream!r}"
         )
-        self.failure = HandlerFailed(
+        self.failure = failure = HandlerFailed(
             f"{what}: {error!r}",
             stream=event.stream,
             version=event.version,
             partition=event.partition,
             position=event.position,
         )
-        self.failure.stored_message = f"{what}: {stored}"
-        self.failure.__cause__ = error
+        failure.stored_message = f"{what}: {stored}"
+        failure.__cause__ = error
         self._given_up.set()  # other events in progress still finish
         return False
 

@@ -56,6 +56,8 @@ class Claim(NamedTuple):
     """How many members crashed while they handled only that event."""
     parking: Mark
     """The initial value of the mark that counts what this claim parks."""
+    skipped: int = 0
+    """The position of a skip since the last claim; 0 if there was none."""
 
 
 async def claim(
@@ -65,6 +67,9 @@ async def claim(
     table: Table | None,
     begin: Callable[[], Awaitable[int]],
     prefix: str = "",
+    *,
+    above: int = 0,
+    check_new: Callable[[], Awaitable[None]] | None = None,
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
@@ -75,11 +80,18 @@ async def claim(
     generation, which tells other members that the group has not started. The next generation stores the
     start. With a table, the group has started when the table has, so an empty table of a started group was
     emptied on purpose.
+
+    After a restore, a table or another mark can have a higher generation than the position. `above` is
+    the generation that fenced this member last, so the second attempt succeeds. `check_new` can raise
+    before a group without any position starts.
     """
     main = await marks.read_mark(partition, mark_of_group(group))
     deleted = await marks.read_mark(partition, deleted_mark(group))
     tried = await marks.read_mark(partition, attempts_mark(group))
-    position, generation = main.position, main.generation + 1
+    skipped = (await marks.read_mark(partition, skip_mark(group))).position
+    position, generation = main.position, max(main.generation, deleted.position, above) + 1
+    if main.index == 0 and table is None and check_new is not None:
+        await check_new()
 
     async def take(*others: Mark) -> Mark:
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
@@ -102,11 +114,8 @@ async def claim(
     suspect = attempted_position(tried.position) if tried.position % ATTEMPTS_BASE != _ENDED else 0
     if table is not None:  # the table has the real position; the mark only reports it
         known = await table.claim(group, partition, generation)
-        skipped = (await marks.read_mark(partition, skip_mark(group))).position
         if known is not None and known < skipped:
             await table.begin(group, partition, generation, known := skipped)
-        if skipped:  # a rebuild must not inherit it
-            await marks.move_marks(partition, [Mark(skip_mark(group), 0, generation)])
         if known is None:
             suspect = 0
             await table.begin(group, partition, generation, known := await begin())
@@ -115,12 +124,14 @@ async def claim(
             generation += 1
             parking = await take()
             await table.claim(group, partition, generation)
+    if skipped:  # it applies once, and a rebuild must not inherit it
+        await marks.move_marks(partition, [Mark(skip_mark(group), 0, generation)])
     # A table's position is that of its last event, so it can be further before the suspect.
     if suspect <= position or (table is None and suspect > position + 1):
-        return Claim(partition, generation, position, 0, 0, parking)
+        return Claim(partition, generation, position, 0, 0, parking, skipped)
     crashed = await marks.read_mark(partition, crashes_mark(group))
     crashes = crashed.position % ATTEMPTS_BASE if crashed.generation == tried.generation else 0
-    return Claim(partition, generation, position, suspect, crashes, parking)
+    return Claim(partition, generation, position, suspect, crashes, parking, skipped)
 
 
 async def _place_in(

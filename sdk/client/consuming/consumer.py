@@ -15,20 +15,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
+from allsource.client.consuming.definition import FilterCheck
 from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
-from allsource.client.consuming.retry import RetryAbandoned, persist
+from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access
 from allsource.client.errors import ClientClosed
 from allsource.cluster.protocol.requests import MemberShare
-from allsource.storage.model.arguments import is_async, shown
-from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, Unavailable, WrongExpectedVersion
-from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.groups import CREATED, group_exists, stream_of_group
+from allsource.storage.model.arguments import NUMBER_MAX, is_async, shown
+from allsource.storage.model.errors import EventsDeleted, InvalidRequest, OutcomeUnknown, Unavailable
+from allsource.storage.model.events import Event
 from allsource.storage.subscriptions.outputs import batch_handler
 
 BEAT_S = 1.0
+VACANT_BEATS = 4
+"""A group without holders for this many heartbeats has no members. A new coordinator assigns sooner."""
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
@@ -63,7 +65,8 @@ class Consumer(Generic[_H]):
         self._held: dict[int, PartitionWorker] = {}
         self._stop = asyncio.Event()
         self._wakeup = asyncio.Event()
-        self._failure: HandlerFailed | None = None
+        self._fenced_by: dict[int, int] = {}
+        self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
 
     def __call__(self, *arguments: Any) -> Any:
@@ -104,59 +107,63 @@ class Consumer(Generic[_H]):
             await self._leave()
 
     async def _work(self) -> None:
+        options = self._options
+        self._slots = asyncio.Semaphore(options.total_concurrency or NUMBER_MAX)
+        check = FilterCheck(
+            self._access.store,
+            options,
+            self.member,
+            self._stop,
+            vacant_s=VACANT_BEATS * BEAT_S,
+            fence=self._fence,
+        )
         try:
-            share = await persist(self._beat, self._stop)
-            await self._create()
+            share = await persist(lambda: self._beat(check), self._stop)
         except RetryAbandoned:
             return
         version = share.version
         while True:
-            if self._stop.is_set():
-                share = share._replace(partitions=())
-                if not self._worker_tasks:
-                    return
             if share.version != version:  # the group was changed, and perhaps its marks
                 version = share.version
                 for worker in self._held.values():
                     worker.look_at_claim()
-                with suppress(RetryAbandoned):
-                    await self._create()  # a deleted group continues while it has members
-            self._take_up(share)
             self._wakeup.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BEAT_S):
-                    await self._wakeup.wait()
+            if not self._stop.is_set():
+                with suppress(RetryAbandoned):
+                    if await check.update(share):  # it also creates a deleted group that has members
+                        self._wakeup.set()
+            if self._stop.is_set() and not self._worker_tasks:
+                return
+            self._take_up(
+                share if check.may_work and not self._stop.is_set() else share._replace(partitions=())
+            )
+            await pause(BEAT_S, self._wakeup)
             self._reap_workers()
             try:
-                share = await self._beat()
+                share = await self._beat(check)
             except ClientClosed:
                 raise
             except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
                 share = share._replace(partitions=tuple(self._worker_tasks))
+                check.lost_contact()
 
-    async def _beat(self) -> MemberShare:
+    async def _beat(self, check: FilterCheck) -> MemberShare:
         behind = sum([worker.behind for worker in self._held.values()])
         return await self._access.beat(
             self._options.group,
             self.member,
             sorted(self._worker_tasks),
             behind=behind,
-            leaves=self._stop.is_set(),
+            leaves=self._stop.is_set() or not check.may_work,
         )
 
-    async def _create(self) -> None:
-        """Record that the group exists, unless that is already recorded."""
-        stream, created = stream_of_group(self._options.group), NewEvent.json(CREATED, {"by": self.member})
-        try:
-            await persist(lambda: self._access.store.append(stream, created, "no_stream"), self._stop)
-        except WrongExpectedVersion:
-            page = await persist(
-                lambda: self._access.store.read_stream(stream, limit=1, backward=True), self._stop
-            )
-            if not group_exists(page.events[0].type):
-                expected = page.current_version
-                with suppress(WrongExpectedVersion):  # another member was first, or the group is paused
-                    await persist(lambda: self._access.store.append(stream, created, expected), self._stop)
+    def _worker(self, partition: int) -> PartitionWorker:
+        fenced_by = self._fenced_by.get(partition, 0)
+        return PartitionWorker(self._access, self._options, self._handle, partition, self._slots, fenced_by)
+
+    async def _fence(self) -> None:
+        partitions = range(self._access.feed.partition_count)
+        await asyncio.gather(*[self._worker(partition).fence() for partition in partitions])
 
     async def _leave(self) -> None:
         with suppress(Unavailable, OutcomeUnknown, TimeoutError):
@@ -167,7 +174,7 @@ class Consumer(Generic[_H]):
         """Claim newly assigned partitions, and release those that are no longer assigned."""
         for partition in share.partitions:
             if partition not in self._worker_tasks:
-                worker = PartitionWorker(self._access, self._options, self._handle, partition)
+                worker = self._worker(partition)
                 task = asyncio.create_task(worker.run())
                 task.add_done_callback(lambda _: self._wakeup.set())
                 self._worker_tasks[partition], self._held[partition] = task, worker
@@ -180,10 +187,11 @@ class Consumer(Generic[_H]):
         finish their events in progress."""
         for partition, task in list(self._worker_tasks.items()):
             if task.done():
-                del self._worker_tasks[partition], self._held[partition]
+                del self._worker_tasks[partition]
+                self._fenced_by[partition] = self._held.pop(partition).fenced_by
                 try:
                     task.result()
-                except HandlerFailed as failure:
+                except (HandlerFailed, EventsDeleted) as failure:
                     _log.error("%s", failure.message)
                     self._failure = self._failure or failure
                     self.stop()

@@ -34,7 +34,7 @@ class ConsumerGroup(GroupControl):
     """A handle to inspect and change a consumer group. Its calls raise the client's usual errors."""
 
     def __init__(self, access: Access, name: str) -> None:
-        super().__init__(name, access.store, access.feed, access.beat, persist)
+        super().__init__(name, access.store, access.feed, access.beat, access.count_lag, persist)
         self._access = access
 
     async def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
@@ -69,9 +69,10 @@ class ConsumerGroup(GroupControl):
         await self._say(DELETED)
 
     async def _forget(self, partition: int) -> None:
-        name, links = mark_of_group(self.name), self._links(partition)
+        name, links, generation = mark_of_group(self.name), self._links(partition), 0
         while True:
-            generation = (await self._store.read_mark(partition, name)).generation + ABOVE_CLAIMS
+            found = await self._store.read_mark(partition, name)
+            generation = max(generation, found.generation) + ABOVE_CLAIMS
             marks = [
                 Mark(name, 0, generation),
                 Mark(deleted_mark(self.name), generation, 0),

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.storage.model.arguments import seconds, shown, whole_number
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
+from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.groups import check_group
 from allsource.storage.model.subscriptions import Selection
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
@@ -100,6 +102,14 @@ class Options(NamedTuple):
     poison: Poison
     table: Table | None
     on_deleted: OnDeleted = "skip"
+    total_concurrency: int | None = None
+    prefetch_bytes: int = PREFETCH_BYTES
+
+    @property
+    def filter(self) -> GroupFilter:
+        """The selection as a group stores it."""
+        selection = self.selection
+        return GroupFilter(selection.prefix, selection.types, selection.not_types, selection.notices)
 
     def check(self) -> Options:
         """Raise `InvalidRequest` unless the options are valid together."""
@@ -107,6 +117,9 @@ class Options(NamedTuple):
         check_start(self.start)
         check_on_deleted(self.on_deleted)
         whole_number("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
+        if self.total_concurrency is not None:
+            whole_number("total_concurrency", self.total_concurrency)
+        whole_number("prefetch_bytes", self.prefetch_bytes)
         whole_number("batch", self.batch, 0, BATCH_MAX)
         if self.poison not in ("stop", "park"):
             raise InvalidRequest(f'poison must be "stop" or "park", not {shown(self.poison)}')

@@ -7,7 +7,8 @@ order, and after the last one, new events of that stream are handled normally ag
 Only links after the newest `DELETED` count. A claim that finds many stale links appends another `DELETED`,
 followed by the live links. So the cost of a claim depends on what is parked now, not on what ever was.
 
-A parked event that was deleted is dropped when a replay or a later event of its stream reaches it.
+A parked event that was deleted is dropped when a replay or a later event of its stream reaches it. With
+`on_deleted="raise"`, only a skip drops it.
 
 An event is counted as parked in memory first and stored afterwards. No later event can overtake it in
 between, and a member that dies before the write has not moved the group's mark past it.
@@ -28,12 +29,13 @@ from allsource.client.consuming.store import Store
 from allsource.client.pages import PartitionEvents
 from allsource.cluster.protocol.requests import WITH_NOTICES
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import MarkRefused, TooLarge, WrongExpectedVersion
+from allsource.storage.model.errors import EventsDeleted, MarkRefused, TooLarge, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.subscriptions.group_records import links_that_count
+from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000
 CRASHED = "members crashed while they handled it"
@@ -61,7 +63,9 @@ class Parking:
         *,
         partition: int = 0,
         prefix: str = "",
+        on_deleted: OnDeleted = "skip",
     ) -> None:
+        self._on_deleted = on_deleted
         self._partition = partition
         self._prefix = prefix
         self._store = store
@@ -136,24 +140,31 @@ class Parking:
 
     async def park(self, event: Event, reason: str, attempts: int) -> None:
         """Park an event."""
-        waiting = self.by_stream.setdefault(event.stream, {})
-        is_earlier = event.position not in waiting and event.position < next(reversed(waiting), 0)
-        waiting[event.position] = None
-        if CRASHED in reason:
-            self.crashed.add(event.position)
-        if is_earlier:  # than the events parked before a reset
-            self.by_stream[event.stream] = dict.fromkeys(sorted(waiting))
-        await self._write(
-            PARKED,
-            event.position,
-            {
-                "stream": event.stream,
-                "version": event.version,
-                "type": event.type,
-                "attempts": attempts,
-                "error": reason[:ERROR_CHARACTERS_MAX],
-            },
+        await self._park(event.stream, event.position, event.version, event.type, reason, attempts)
+
+    async def park_again(self, stream: str, position: int) -> None:
+        """Park an event whose link a restore has lost. If it is deleted, its version and type are
+        unknown."""
+        page = await persist(partial(self._read, stream, position), self._given_up)
+        found = [(event.version, event.type) for event in page.events if event.position == position]
+        version, kind = found[0] if found else (0, "")
+        await self._park(
+            stream, position, version, kind, "parked before a restore, which lost the error", 0
         )
+
+    async def _park(
+        self, stream: str, position: int, version: int, kind: str, reason: str, attempts: int
+    ) -> None:
+        waiting = self.by_stream.setdefault(stream, {})
+        is_earlier = position not in waiting and position < next(reversed(waiting), 0)
+        waiting[position] = None
+        if CRASHED in reason:
+            self.crashed.add(position)
+        if is_earlier:  # than the events parked before a reset
+            self.by_stream[stream] = dict.fromkeys(sorted(waiting))
+        error = reason[:ERROR_CHARACTERS_MAX]
+        link = {"stream": stream, "version": version, "type": kind, "attempts": attempts, "error": error}
+        await self._write(PARKED, position, link)
 
     async def next_of(self, stream: str) -> int:
         """The position of the stream's next event to replay; 0 if there is none."""
@@ -161,20 +172,51 @@ class Parking:
             return next(iter(self.by_stream.get(stream, ())), 0)
 
     async def next_event_of(self, stream: str) -> Event | None:
-        """The stream's next event to replay, as it is stored now. Drops the deleted events before it."""
-        while position := await self.next_of(stream):
+        """The stream's next event to replay, as it is stored now. Drops the deleted events before it, or
+        raises `EventsDeleted` for all deleted events that are parked."""
+        deleted, event = await self._split(stream)
+        if deleted and self._on_deleted == "raise":
+            for other in self.by_stream.keys() - {stream}:
+                deleted += (await self._split(other))[0]
+            raise EventsDeleted(
+                "parked events were deleted",
+                partition=self._partition,
+                count=len(deleted),
+                last=max(deleted),
+            )
+        await self._drop(stream, deleted)
+        return await self.next_event_of(stream) if deleted else event
+
+    async def drop_deleted(self, until: int) -> None:
+        """Drop the deleted events up to a position."""
+        for stream in list(self.by_stream):
+            await self._drop(stream, [one for one in (await self._split(stream))[0] if one <= until])
+
+    async def _split(self, stream: str) -> tuple[list[int], Event | None]:
+        """The positions of a stream's first parked events that are deleted, and the event after them."""
+        deleted: list[int] = []
+        position = await self.next_of(stream)
+        while position:
             page = await persist(partial(self._read, stream, position), self._given_up)
             following = page.events[0].position if page.events else page.next_from
             if page.events and following == position:
-                return page.events[0]
-            deleted = list(takewhile(following.__gt__, self.by_stream.get(stream, ())))
+                return deleted, page.events[0]
             if not page.deleted:
                 _log.warning("%s: no event %d in partition %d", self.links, position, self._partition)
-                return None
-            _log.warning("%s: dropping %d deleted event(s) of %r", self.links, len(deleted), stream)
-            for one in deleted:
-                await self.replayed(stream, one)
-        return None
+                break
+            waiting = [one for one in self.by_stream.get(stream, ()) if one >= position]
+            deleted += takewhile(following.__gt__, waiting)
+            position = next((one for one in waiting if one >= following), 0)
+        return deleted, None
+
+    async def _drop(self, stream: str, positions: list[int]) -> None:
+        if positions:
+            _log.warning(
+                "%s: dropping the deleted events of %r at positions %d to %d",
+                *(self.links, stream, positions[0], positions[-1]),
+            )
+        for position in positions:
+            await self.replayed(stream, position)
 
     async def _read(self, stream: str, position: int) -> PartitionEvents:
         is_notice = stream.startswith(DELETIONS)  # whose stream the user may not be allowed to read
@@ -212,4 +254,4 @@ class Parking:
                 self._given_up,
             )
         except MarkRefused as refused:
-            raise PartitionLost("another member has claimed the partition") from refused
+            raise PartitionLost("another member has claimed the partition", **refused.details) from refused

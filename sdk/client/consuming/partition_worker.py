@@ -22,6 +22,7 @@ import logging
 from collections import deque
 from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
@@ -31,6 +32,7 @@ from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
+from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
 from allsource.client.consuming.progress import Progress
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access
@@ -39,12 +41,18 @@ from allsource.client.consuming.tables import RetryingTable, ahead_of_store
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused, Rejected, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
+from allsource.storage.model.groups import (
+    REPLAY_ASKED,
+    is_bookkeeping,
+    mark_of_group,
+    parked_stream,
+    stream_of_group,
+)
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.notices import Notice
-from allsource.storage.model.partition import POLICY_STREAM, partition_of
-from allsource.storage.model.snapshots import is_scoped_snapshot
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.subscriptions import Span, Track, write_cursor
+from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25
@@ -63,7 +71,15 @@ class PartitionWorker:
         options: Options,
         handle: Handle,
         partition: int,
+        member_slots: asyncio.Semaphore,
+        fenced_by: int = 0,
     ) -> None:
+        self.fenced_by = fenced_by
+        """The highest generation that has refused a claim of this member here."""
+        self._member_slots = member_slots
+        self._stage_bytes = stage_bytes(options.prefetch_bytes, access.feed.partition_count)
+        self._queued = self._queued_bytes = 0
+        self._dequeued = asyncio.Event()
         self._store, self._feed = access.store, access.feed
         self._options = options
         self._track = Track("partition", partition)
@@ -76,7 +92,6 @@ class PartitionWorker:
         """The partition's lineage, read before the claim."""
         self._attempt: Mark | None = None
         """The last attempt that was recorded."""
-        self._prefetch_slots = asyncio.Semaphore(options.concurrency * AHEAD)
         self._stream_queues: dict[str, deque[Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._handle = handle
@@ -110,39 +125,53 @@ class PartitionWorker:
         finally:
             self._isolation.unchecked.discard(self)
 
+    async def fence(self) -> None:
+        """Claim the partition without handling it, so that its holder can no longer move the position."""
+        with suppress(PartitionLost):  # that claim is newer than this call
+            await self._claimed()
+
     async def _run(self) -> None:
         try:
             await self._hold()
-        except PartitionLost as lost:
-            _log.info("group %s: %s", self._options.group, lost.message)
         except RetryAbandoned:
             pass
-        except BaseExceptionGroup as group:
-            first = _first_of(group)
+        except (PartitionLost, BaseExceptionGroup) as error:
+            first = _first_of(error) if isinstance(error, BaseExceptionGroup) else error
             if not isinstance(first, PartitionLost | HistoryChanged):
                 raise first from first.__cause__
+            self.fenced_by = max(self.fenced_by, first.details.get("generation", 0))
             _log.info("group %s: %s", self._options.group, first.message)
 
     async def _hold(self) -> None:
+        options = self._options
         self._claim = await self._claimed()
+        # After the claim, because a member that widens the filter fences only the claims before it.
+        stored = await persist(lambda: read_definition(self._store, options.group), self._given_up)
+        if stored.filter is not None and not options.filter.covers(stored.filter):
+            raise PartitionLost(f"the filter has changed since {self._track} was assigned")
         self._parking = Parking(
             self._store,
             self._links,
             self._claim.parking,
             self._given_up,
             partition=self._track.partition,
-            prefix=self._options.selection.prefix,
+            prefix=options.selection.prefix,
+            on_deleted=options.on_deleted,
         )
         links_read = await persist(self._parking.load, self._given_up)
+        table_parking = await self._table_parking()
+        if self._claim.skipped:
+            await self._parking.drop_deleted(self._claim.skipped)
         self._attempts = Attempts(
             self._options,
             self._handle,
             self._claim,
             self._parking,
-            await self._table_parking(),
+            table_parking,
             self._isolation,
             self._record_attempt,
             self._given_up,
+            self._member_slots,
         )
         self._update_unchecked()
         self._progress = Progress(self._claim.position)
@@ -154,21 +183,18 @@ class PartitionWorker:
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
-                missed = None
                 try:  # the events in progress still finish
                     await self._follow(work)
                 except RetryAbandoned:
                     pass
                 except EventsDeleted as error:
-                    missed = _missed(self._options.group, error)
+                    self._attempts.stop_at(error)
                 while self._tasks:
                     await asyncio.wait(self._tasks)
                 for task in beside:
                     task.cancel()
             if self._attempts.failure is not None:
                 raise self._attempts.failure
-            if missed is not None:
-                raise missed
         finally:  # also after a failure or cancellation
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
@@ -177,9 +203,9 @@ class PartitionWorker:
     async def _table_parking(self) -> TableParking | None:
         if self._table is None or not isinstance(self._options.table, ParkingTable):
             return None
-        table = TableParking(self._table, self._options.group, self._claim, self._parking)
-        if self._parking.by_stream:
-            await table.open()
+        history = current_history(self._lineage)
+        table = TableParking(self._table, self._options.group, self._claim, self._parking, history)
+        await table.reconcile()
         return table
 
     def _update_unchecked(self) -> None:
@@ -197,45 +223,60 @@ class PartitionWorker:
         async def begin() -> int:
             return await first_of(self._feed, self._track, options.start) - 1
 
+        take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
         try:
             claimed = await persist(
-                lambda: claim(
-                    self._store, options.group, partition, table, begin, options.selection.prefix
-                ),
-                self._given_up,
+                lambda: take(above=self.fenced_by, check_new=self._check_new), self._given_up
             )
         except MarkRefused as refused:
-            raise PartitionLost(f"another member claimed partition {partition} first") from refused
+            raise PartitionLost(
+                f"another member claimed partition {partition} first", **refused.details
+            ) from refused
         if table is not None:
             newest = await persist(lambda: self._feed.newest(self._track), self._given_up)
             if claimed.position > newest:
                 raise ahead_of_store(options.group, partition, claimed.position, newest)
         return claimed
 
+    async def _check_new(self) -> None:
+        """Raise `HandlerFailed` if a restore may have lost the position, and `start` could be after it."""
+        group, partition = self._options.group, self._track.partition
+        if self._options.start == "beginning":
+            return
+        stream = stream_of_group(group)
+        forks = await self._feed.lineage(
+            Track("stream", partition_of(stream, self._feed.partition_count), stream)
+        )
+        if any(fork.after for fork in forks):
+            raise HandlerFailed(
+                f"group {group!r} is older than a restore, and has no position in partition {partition}."
+                f" Its `start` could skip events. Choose a position with `allsource groups reset {group}"
+                f" --partition {partition} --to start|end|TIME`",
+                partition=partition,
+                reason="position_lost",
+            )
+
     # -- events
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
         selection, track = self._options.selection, self._track
-        events = self._store.subscribe(
-            partition=track.partition,
-            prefix=selection.prefix,
-            types=selection.types,
-            not_types=selection.not_types,
+        events = Subscription(
+            BoundedFeed(self._feed, self._stage_bytes),
+            selection._replace(partition=track.partition),
             after=write_cursor({track: self._progress.position + 1}, {track: self._lineage}),
             on_deleted=self._options.on_deleted,
-            notices=selection.notices,
         )
-        events.held_bytes_max //= self._feed.partition_count  # this member may hold every partition
+        events.held_bytes_max = self._stage_bytes
         async with events:
             while (span := await self._next(events)) is not None:
                 self._check_history(events.history_of(track))
                 self._newest = span.newest
                 if span.deleted:
-                    group = self._options.group
-                    _log.info(
-                        "group %s: passing over %d deleted event(s) in %s", group, span.deleted, track
+                    _log.warning(
+                        "group %s: passing over %d deleted event(s) at positions %d to %d of %s",
+                        *(self._options.group, span.deleted, span.first, span.next - 1, track),
                     )
-                wanted = [event for event in span.events if not _is_bookkeeping(event)]
+                wanted = [event for event in span.events if not is_bookkeeping(event.stream, event.type)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
                 if not await take(wanted, work):
                     return
@@ -285,9 +326,13 @@ class PartitionWorker:
                 if not await self._one_after_another([event], work):
                     return False
                 continue
-            await self._prefetch_slots.acquire()
+            while self._is_queue_full and not self._given_up.is_set():
+                self._dequeued.clear()
+                await self._dequeued.wait()
             if self._given_up.is_set():
                 return False
+            self._queued += 1
+            self._queued_bytes += size_of(event)
             self._progress.begin(event.position)
             await self._attempts.record_first()
             stream = _subject_of(event)
@@ -298,6 +343,14 @@ class PartitionWorker:
             self._stream_queues[stream] = deque([event])
             self._begin(self._drain(stream), work)
         return True
+
+    @property
+    def _is_queue_full(self) -> bool:
+        """Whether the next event must wait. The byte budget never leaves an allowed call unused."""
+        concurrency, total = self._options.concurrency, self._options.total_concurrency
+        if self._queued_bytes >= self._stage_bytes:
+            return self._queued >= min(concurrency, total or concurrency)
+        return self._queued >= concurrency * AHEAD
 
     def _begin(self, handling: Coroutine[Any, Any, None], work: asyncio.TaskGroup) -> asyncio.Task[None]:
         """Start a task that is finished even if the partition is released."""
@@ -315,11 +368,12 @@ class PartitionWorker:
                 is_done = await self._attempts.handle([event])
             except RetryAbandoned:
                 is_done = False
+            self._dequeued.set()  # also lets `_side_by_side` see a release
             if not is_done:
-                self._prefetch_slots.release()  # wakes `_side_by_side`, so that it sees the release
                 return  # keep the queue, so that later events of this stream do not start
             self._progress.done(event.position)
-            self._prefetch_slots.release()
+            self._queued -= 1
+            self._queued_bytes -= size_of(event)
         del self._stream_queues[stream]
 
     # -- marks
@@ -355,7 +409,9 @@ class PartitionWorker:
             await persist(move, given_up)
         except MarkRefused as refused:
             if refused.details.get("generation") != self._claim.generation:
-                raise PartitionLost(f"another member has claimed {self._track}") from refused
+                raise PartitionLost(
+                    f"another member has claimed {self._track}", **refused.details
+                ) from refused
             if others and len(marks) > len(others):  # the group's mark is already there
                 await persist(lambda: self._store.move_marks(self._track.partition, others), given_up)
         self._marked = max(self._marked, position)
@@ -397,7 +453,7 @@ class PartitionWorker:
     async def _replay(self, stream: str) -> None:
         """Replay a stream's parked events in order, until one fails again."""
         with suppress(RetryAbandoned):
-            while (event := await self._parking.next_event_of(stream)) is not None:
+            while (event := await self._attempts.next_parked(stream)) is not None:
                 if self._table is not None and self._progress.position < event.position:
                     if self._given_up.is_set():  # a table that is before the event would apply it again
                         return
@@ -406,27 +462,10 @@ class PartitionWorker:
                     return
 
 
-def _is_bookkeeping(event: Event) -> bool:
-    """Whether the library wrote this event for itself, so that no handler expects it."""
-    stream, kind = event.stream, event.type
-    return is_group_event(stream, kind) or is_scoped_snapshot(stream, kind) or stream == POLICY_STREAM
-
-
 def _subject_of(event: Event) -> str:
     """The stream in whose order the event is handled. A notice must not overtake the events it removes."""
     notice = Notice.of(event)
     return event.stream if notice is None else notice.stream
-
-
-def _missed(group: str, error: EventsDeleted) -> EventsDeleted:
-    partition, count, last = (error.details[key] for key in ("partition", "count", "last"))
-    return EventsDeleted(
-        f"group {group!r}: {count} event(s) of partition {partition} were deleted before the group handled"
-        f' them. To continue, skip to position {last} of that partition, or run with on_deleted="skip"',
-        count=count,
-        partition=partition,
-        last=last,
-    )
 
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:

@@ -10,7 +10,8 @@ from allsource.client.pages import PartitionEvents, StreamEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Subscription
+from allsource.storage.subscriptions.group_control import CountLag
+from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 
 class Store(Protocol):
@@ -53,18 +54,7 @@ class Store(Protocol):
         page: int = 1000,
     ) -> AsyncGenerator[Event, None]: ...
 
-    def subscribe(
-        self,
-        *,
-        stream: str | None = None,
-        partition: int | None = None,
-        prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        after: str = "",
-        on_deleted: OnDeleted = "skip",
-        notices: bool = False,
-    ) -> Subscription: ...
+    def subscribe(self, *, stream: str, after: str) -> Subscription: ...
 
 
 class Beat(Protocol):
@@ -88,4 +78,5 @@ class Access(NamedTuple):
     store: Store
     feed: Feed
     beat: Beat
+    count_lag: CountLag
     isolation: Isolation = PROCESS

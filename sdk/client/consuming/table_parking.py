@@ -7,38 +7,95 @@ A replayed event is behind that position, so its `advance` moves a second row, `
 event's position. The member then removes the event from the list and sets the row back to 0. A partition
 replays one event at a time, so one row is enough. A successor that finds a position there completes these
 two steps instead of calling the handler again.
+
+A restore rolls the list back, but not the table. So the table has a copy of the list: a row
+`GROUP/parked/POSITION/STREAM` for each event, and the row `GROUP/parked` with the history in which the two
+agreed. Within that history, a claim corrects the copy from the list. In another, it corrects the list.
 """
 
 from __future__ import annotations
+
+import logging
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.tables import RetryingTable, replay_row
 from allsource.storage.model.events import Event
 
+_OWED, _REPLAYED, _VOID = 1, 0, -1
+"""The states of an event's row. A void row counts as absent: the role of a worker may not delete rows."""
+
+_log = logging.getLogger("allsource.consumer")
+
 
 class TableParking:
-    """The table's side of one claim's parked events. Calls raise as `RetryingTable` and `Parking` do."""
+    """The table's side of one claim's parked events. `history` is that of the partition. Calls raise as
+    `RetryingTable` and `Parking` do."""
 
-    def __init__(self, table: RetryingTable, group: str, claim: Claim, parking: Parking) -> None:
+    def __init__(
+        self, table: RetryingTable, group: str, claim: Claim, parking: Parking, history: int
+    ) -> None:
         self._table = table
         self._group = group
-        self._row = replay_row(group)
+        self._row, self._copy = replay_row(group), f"{group}/parked"
+        self._claim = claim
         self._partition, self._generation = claim.partition, claim.generation
         self._parking = parking
+        self._history = history
         self._is_open = False
 
-    async def open(self) -> None:
-        """Claim the replay row, and complete a predecessor's replay. Call it before anything is parked or
-        replayed."""
-        if self._is_open:
+    async def reconcile(self) -> None:
+        """Complete a predecessor's replay, and make the list and the table agree. Call it once, before any
+        event is handled."""
+        rows = await self._table.rows(self._copy, self._partition)
+        if not rows and not self._parking.by_stream:
             return
-        position = await self._table.fence(self._row, self._partition, self._generation) or 0
-        for stream, positions in list(self._parking.by_stream.items()):
-            if position in positions:
+        is_restored = rows.pop(self._copy, self._history) != self._history
+        states: dict[tuple[int, str], int] = {}
+        for name, state in rows.items():
+            number, _, stream = name.removeprefix(f"{self._copy}/").partition("/")
+            states[int(number), stream] = state
+        listed = {(one, stream) for stream, waiting in self._parking.by_stream.items() for one in waiting}
+        replayed = await self._table.fence(self._row, self._partition, self._generation)
+        for position, stream in sorted(listed.union(states)):
+            is_listed = (position, stream) in listed
+            stored = state = states.get((position, stream), _VOID)
+            if position > self._claim.position:  # it will be delivered again, as after a rebuild
+                state = _VOID
+            elif position == replayed:
+                state = _REPLAYED
+            elif state == _VOID and is_listed:
+                state = _OWED
+            elif state == _OWED and not is_listed and not is_restored:  # dropped, or the group was deleted
+                state = _VOID
+            if state != stored:
+                await self._put(position, stream, state)
+            if state == _REPLAYED and is_listed:
                 await self._parking.replayed(stream, position)
-        await self.end_replay()
+            elif state == _OWED and not is_listed:
+                _log.warning(
+                    "group %s: parking event %d of partition %d again",
+                    self._group,
+                    position,
+                    self._partition,
+                )
+                await self._parking.park_again(stream, position)
+        await self._open()
+
+    async def open(self) -> None:
+        """Claim the replay row. Call it before anything is parked."""
+        if not self._is_open:
+            await self._table.fence(self._row, self._partition, self._generation)
+            await self._open()
+
+    async def _open(self) -> None:
+        await self._table.put_row(self._group, self._partition, self._generation, self._copy, self._history)
+        await self._end_replay()
         self._is_open = True
+
+    async def _put(self, position: int, stream: str, state: int) -> None:
+        name = f"{self._copy}/{position}/{stream}"
+        await self._table.put_row(self._group, self._partition, self._generation, name, state)
 
     async def is_handled(self, event: Event) -> bool:
         """Whether a handler has committed the event's effects, even if it raised afterwards."""
@@ -46,12 +103,18 @@ class TableParking:
 
     async def move_past(self, event: Event) -> None:
         """Move the table's position past an event that is parked."""
+        await self._put(event.position, event.stream, _OWED)
         await self._table.begin(self._group, self._partition, self._generation, event.position)
 
     async def is_replayed(self, event: Event) -> bool:
         """As `is_handled`, for the replay in progress."""
         return await self._table.position(self._row, self._partition) == event.position
 
-    async def end_replay(self) -> None:
-        """Prepare the row for the next replay, once the cluster has recorded the last one."""
+    async def record_replay(self, event: Event) -> None:
+        """Record in both lists that an event is replayed, and prepare for the next."""
+        await self._put(event.position, event.stream, _REPLAYED)
+        await self._parking.replayed(event.stream, event.position)
+        await self._end_replay()
+
+    async def _end_replay(self) -> None:
         await self._table.begin(self._row, self._partition, self._generation, 0)

@@ -26,6 +26,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
@@ -82,6 +83,20 @@ class LineageTable(Protocol):
         ...
 
 
+@runtime_checkable
+class RowsTable(Protocol):
+    """What a `Table` may offer in addition, so that its parked events survive a restore."""
+
+    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
+        """The positions of the partition's rows whose names begin with `prefix`, by name."""
+        ...
+
+    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
+        """Create or update the row `name`. Raises `PartitionLost` if a higher generation has claimed the
+        group's partition."""
+        ...
+
+
 class RetryingTable:
     """Retries a table's calls with the handler's backoff. Raises `HandlerFailed` after the last attempt,
     and `RetryAbandoned` if the partition is being released."""
@@ -114,6 +129,20 @@ class RetryingTable:
         table = self._table
         assert isinstance(table, ParkingTable)
         return await self._with_retries(lambda: table.position(name, partition), name, partition)
+
+    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
+        """See `RowsTable`. Any other table has none."""
+        table = self._table
+        if not isinstance(table, RowsTable):
+            return {}
+        return await self._with_retries(lambda: table.rows(prefix, partition), prefix, partition)
+
+    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
+        """See `RowsTable`. Any other table stores nothing."""
+        table = self._table
+        if isinstance(table, RowsTable):
+            put = partial(table.put_row, group, partition, generation, name, position)
+            await self._with_retries(put, group, partition)
 
     async def _check_history(
         self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
@@ -189,8 +218,8 @@ class SqliteTable:
         with self._connection as connection:  # no upsert or RETURNING, which older SQLite versions lack
             connection.execute(_SQLITE_ADD, (group, partition, _UNKNOWN, generation - 1))
             if connection.execute(_SQLITE_FENCE, (generation, group, partition, generation)).rowcount != 1:
-                raise _claimed_since(group, partition)
-            return _position_of([self._row(group, partition)["position"]], group, partition)
+                raise _claimed_since(group, partition, self._row(group, partition)["generation"])
+            return _position_of(self._row(group, partition)["position"])
 
     async def position(self, group: str, partition: int) -> int:
         """See `ParkingTable`."""
@@ -216,6 +245,20 @@ class SqliteTable:
             if "lineage" not in self._row(group, partition):
                 add_column_in_sqlite(connection, TABLE, _LINEAGE_COLUMN)
             connection.execute(_SET_LINEAGE.format(*"????"), (lineage, group, partition, generation))
+
+    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
+        """See `RowsTable`."""
+        found = self._connection.execute(_ROWS.format(*"???"), (partition, len(prefix), prefix))
+        return {row[0]: row[1] for row in found}
+
+    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
+        """See `RowsTable`."""
+        with self._connection as connection:
+            if (
+                connection.execute(_SQLITE_PUT, (name, position, group, partition, generation)).rowcount
+                != 1
+            ):
+                raise _claimed_since(group, partition)
 
     def _row(self, group: str, partition: int) -> dict[str, Any]:
         found = self._connection.execute(_ROW.format("?", "?"), (group, partition))
@@ -254,7 +297,9 @@ class PostgresTable:
         row = await self._run(
             "fetchrow", _CLAIM.format("$1", "$2", "$3", "$4"), group, partition, _UNKNOWN, generation
         )
-        return _position_of(row, group, partition)
+        if row is None:
+            raise _claimed_since(group, partition, (await self._row(group, partition)).get("generation", 0))
+        return _position_of(row[0])
 
     async def position(self, group: str, partition: int) -> int:
         """See `ParkingTable`."""
@@ -280,6 +325,17 @@ class PostgresTable:
         await self._run(
             "execute", _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
         )
+
+    async def rows(self, prefix: str, partition: int) -> dict[str, int]:
+        """See `RowsTable`."""
+        return dict(
+            await self._run("fetch", _ROWS.format("$1", "$2", "$3"), partition, len(prefix), prefix)
+        )
+
+    async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
+        """See `RowsTable`."""
+        if await self._run("execute", _PUT, name, position, group, partition, generation) != "INSERT 0 1":
+            raise _claimed_since(group, partition)
 
     async def _row(self, group: str, partition: int) -> dict[str, Any]:
         # As one JSON value: a prepared `SELECT *` would break when the column is added.
@@ -325,6 +381,16 @@ _SQLITE_FENCE = f"UPDATE {TABLE} SET generation = ? WHERE name = ? AND partition
 _BEGIN = f"""
 UPDATE {TABLE} SET position = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
 _ROW = f"SELECT * FROM {TABLE} WHERE name = {{}} AND partition = {{}}"
+_ROWS = f"SELECT name, position FROM {TABLE} WHERE partition = {{}} AND substr(name, 1, {{}}) = {{}}"
+_PUT = f"""
+INSERT INTO {TABLE} (name, partition, position, generation)
+SELECT $1, partition, $2, generation FROM {TABLE}
+WHERE name = $3 AND partition = $4 AND generation = $5 FOR SHARE
+ON CONFLICT (name, partition)
+DO UPDATE SET position = excluded.position, generation = excluded.generation"""
+_SQLITE_PUT = f"""
+INSERT OR REPLACE INTO {TABLE} (name, partition, position, generation)
+SELECT ?, partition, ?, generation FROM {TABLE} WHERE name = ? AND partition = ? AND generation = ?"""
 _SET_LINEAGE = f"""
 UPDATE {TABLE} SET lineage = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
 _ADVANCE = f"""
@@ -332,14 +398,15 @@ UPDATE {TABLE} SET position = {{}}
 WHERE name = {{}} AND partition = {{}} AND generation = {{}} AND position < {{}}"""
 
 
-def _position_of(row: Any, group: str, partition: int) -> int | None:
-    if row is None:
-        raise _claimed_since(group, partition)
-    return None if row[0] == _UNKNOWN else int(row[0])
+def _position_of(stored: int) -> int | None:
+    return None if stored == _UNKNOWN else int(stored)
 
 
-def _claimed_since(group: str, partition: int) -> PartitionLost:
-    return PartitionLost(f"another member of {group!r} has claimed partition {partition} since")
+def _claimed_since(group: str, partition: int, generation: int = 0) -> PartitionLost:
+    """`generation` is that of the other claim, if it is known."""
+    return PartitionLost(
+        f"another member of {group!r} has claimed partition {partition} since", generation=generation
+    )
 
 
 def _outside(context: Context) -> InvalidRequest:

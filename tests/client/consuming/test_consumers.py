@@ -37,7 +37,6 @@ from allsource.client.consuming.partition_worker import AHEAD, PartitionWorker
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream
 from allsource.storage.model.partition import partition_of
-from allsource.storage.subscriptions.subscription import HELD_BYTES_MAX, Subscription
 from allsource.testing.node import MemoryNode
 from tests.node.test_daemon import Nodes, settings_in
 from tests.waiting import until
@@ -155,29 +154,6 @@ async def test_handlers_run_up_to_the_concurrency_limit_and_none_starts_after_st
         running.start(handle)
         await until(lambda: len({event.id for event in begun}) == 20)
     assert in_order(begun)
-
-
-async def test_all_partitions_together_prefetch_no_more_than_one_subscription(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made: list[Subscription] = []
-    subscribe = client.subscribe
-
-    def seen(**options: Any) -> Subscription:
-        subscription = subscribe(**options)
-        if options.get("partition") is not None:
-            made.append(subscription)
-        return subscription
-
-    monkeypatch.setattr(client, "subscribe", seen)
-
-    @client.consumer("g")
-    async def handle(event: Event, context: Context) -> None: ...
-
-    async with Running() as running:
-        running.start(handle)
-        await until(lambda: len(made) == 8)
-        assert sum(one.held_bytes_max for one in made) == HELD_BYTES_MAX
 
 
 async def test_handled_events_are_not_delivered_again(client: Client) -> None:
@@ -450,7 +426,7 @@ async def test_a_consumer_stops_although_failing_events_fill_its_capacity(client
         running_one = running.start(handle)
         await tried.wait()
         holding = handle._held[partition_of("s0", client._feed.partition_count)]
-        await until(lambda: holding._prefetch_slots.locked())
+        await until(lambda: holding._is_queue_full)
         handle.stop()
         async with asyncio.timeout(20):
             await running_one

@@ -142,6 +142,55 @@ async def test_deleted_parked_events_do_not_block_their_stream(client, then):
     assert seen == [(3, True) if then == "replay" else (4, False)]
 
 
+@pytest.mark.parametrize("then", ["replay", "append"])
+async def test_deleted_parked_events_stop_a_group_that_must_miss_none(client, then):
+    for stream in ("a", "ab", "a", "b"):
+        await fill(client, stream, 1)
+    group, seen, is_broken = client.group("g"), [], True
+
+    @client.consumer("g", poison="park", retry=ONCE, on_deleted="raise")
+    async def handle(event, context):
+        assert not is_broken
+        seen.append((event.stream, event.version))
+
+    async with running(handle):
+        await caught_up(client)
+    is_broken = False
+    await client.truncate("a", before=3)
+    await client.delete("b")
+    await (group.replay("a") if then == "replay" else fill(client, "a", 1))
+    for _ in range(2):  # a restart does not accept the loss
+        with pytest.raises(EventsDeleted) as raised:
+            await asyncio.wait_for(handle.run(), 30)
+        assert raised.value.details == {"count": 3, "partition": 0, "last": 4}
+    assert (len(await group.parked()), len((await group.state()).failures)) == (4, 1)
+    await group.skip(0, 4)
+
+    async def only_the_stored_one_is_parked():
+        return [one.stream for one in await group.parked()] == ["ab"]
+
+    async with running(handle):
+        await until(only_the_stored_one_is_parked)
+        await caught_up(client)
+    assert seen == ([] if then == "replay" else [("a", 3)])
+
+
+async def test_the_lag_counts_what_the_group_can_still_get(client):
+    @client.consumer("g", prefix="a", types=["E"])
+    async def handle(event, context): ...
+
+    async with running(handle):
+        await fill(client, "a", 1)
+        await caught_up(client)
+    for stream in ("a", "ab", "b"):
+        await fill(client, stream, 5)
+    await client.append("a", [NewEvent.json("Other"), NewEvent.json("E")])
+    await client.truncate("a", before=5)
+    await client.delete("ab")
+    state = await client.group("g").state()
+    assert (state.lag, state.lag_is_exact) == (3, True)
+
+
 async def test_a_parked_notice_can_be_replayed(client):
     await fill(client, "a", 1)
     await client.delete("a")

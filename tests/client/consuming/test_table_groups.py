@@ -6,7 +6,15 @@ import sqlite3
 import asyncpg
 import pytest
 
-from allsource.client import Backoff, HandlerFailed, InvalidRequest, NewEvent, PostgresTable, SqliteTable
+from allsource.client import (
+    Backoff,
+    HandlerFailed,
+    InvalidRequest,
+    NewEvent,
+    PartitionLost,
+    PostgresTable,
+    SqliteTable,
+)
 from allsource.client.consuming import consumer
 from allsource.client.consuming.parking import Parking
 from allsource.testing.node import MemoryNode
@@ -162,6 +170,19 @@ async def test_a_replay_that_was_committed_but_not_recorded_is_not_repeated(clie
         running.start(view.member(client, poison="park"))
         await until_parked(client)
     assert view.applied == [0, 1, 2, 3]
+
+
+async def test_only_the_holder_of_a_partition_writes_its_rows(view):
+    table = view.table
+    await table.claim("g%", 0, 7)
+    for name, position in (("g%/parked/1/a", 1), ("g%/parked/1/a", 0), ("g2/parked/2/a", 1)):
+        await table.put_row("g%", 0, 7, name, position)
+    with pytest.raises(PartitionLost):
+        await table.put_row("g%", 0, 6, "g%/parked/1/a", 1)
+    assert (await table.rows("g%/parked", 0), await table.rows("g", 1)) == ({"g%/parked/1/a": 0}, {})
+    with pytest.raises(PartitionLost) as lost:
+        await table.claim("g%", 0, 2)
+    assert lost.value.details["generation"] == 7
 
 
 async def test_sqlite_needs_no_recent_syntax():

@@ -311,6 +311,7 @@ COMMANDS = [
     Command("groups pause billing", CONSUME_BILLING),
     Command("groups resume billing", CONSUME_BILLING),
     Command("groups reset billing --yes", CONSUME_BILLING),
+    Command("groups reset-filter billing", CONSUME_BILLING),
     Command("groups skip billing 0 1", CONSUME_BILLING),
     Command("groups parked billing", CONSUME_BILLING | OPS),
     Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is parked, so it only reads

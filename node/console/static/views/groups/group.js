@@ -36,7 +36,7 @@ export function renderGroup(root, params, signal) {
     failures,
     h("div", { class: "columns" },
       card({ title: "Lag over time", hint: sampled }, chart.element),
-      card({ title: "Lag by partition", hint: "Unhandled positions, including events that the group filters out." },
+      card({ title: "Lag by partition", hint: "Stored events that pass the group's filter and are not handled yet." },
         bars,
         h("details", { class: "group-positions" }, h("summary", null, "Show as a table"), positions))),
     h("div", { class: "columns" }, card("Members", members), card("Controls", buttons)),
@@ -75,11 +75,22 @@ function summaryOf(group) {
   return h("div", { class: "group-summary" },
     facts([
       ["Status", statusBadge(group.status)],
-      ["Lag", count(group.lag)],
+      ["Lag", `${group.lag_is_exact === false ? "about " : ""}${count(group.lag)}`],
       ["Parked", count(group.parked)],
       ["Members", count(group.members.length)],
     ]),
+    group.filter && h("p", { class: "muted group-filter" }, "Handles ", filterOf(group.filter), "."),
     group.status in MEANINGS && h("p", { class: "muted" }, MEANINGS[group.status]));
+}
+
+function filterOf({ prefix, types, not_types: excluded, notices }) {
+  const list = (names) => names.map((one, at) => [at > 0 && ", ", h("span", { class: "mono" }, name(one))]);
+  return [
+    types.length ? ["the types ", list(types)] : "all types",
+    excluded.length > 0 && [" except ", list(excluded)],
+    prefix ? [" in streams that begin with ", list([prefix])] : " in all streams",
+    notices && ", and notices of deletions",
+  ];
 }
 
 function failureNotice({ partition, position, stream, error, time: at }, controls) {

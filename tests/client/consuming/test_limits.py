@@ -1,0 +1,64 @@
+"""A member's limits on handler calls and on prefetched bytes hold across all its partitions."""
+
+import asyncio
+import gc
+
+import pytest
+
+from allsource.client import Event, NewEvent
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import caught_up, running
+from tests.waiting import until
+
+PARTITIONS = 8
+
+
+@pytest.fixture
+async def client():
+    with MemoryNode(partitions=PARTITIONS) as node:
+        async with node.client(timeout_s=60) as client:
+            yield client
+
+
+@pytest.mark.parametrize(("total", "expected"), [(None, 2 * PARTITIONS), (3, 3)])
+async def test_concurrency_counts_per_partition_and_in_total(client, total, expected):
+    for number in range(100):
+        await client.append(f"s{number}", NewEvent.json("T"))
+    calls, peak, release = 0, 0, asyncio.Event()
+
+    @client.consumer("g", concurrency=2, total_concurrency=total)
+    async def handle(event, context):
+        nonlocal calls, peak
+        calls += 1
+        peak = max(peak, calls)
+        await release.wait()
+        await asyncio.sleep(0.005)
+        calls -= 1
+
+    async with running(handle):
+        await until(lambda: calls >= expected)
+        release.set()
+        await caught_up(client)
+    assert peak == expected
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+async def test_large_events_are_prefetched_within_one_budget(client, concurrency):
+    size, budget, count = 20_000, 2_000_000, 400
+    for number in range(count):
+        await client.append(f"s{number}", NewEvent.json("Large", "x" * size))
+    handled, peak = set(), 0
+
+    @client.consumer("g", concurrency=concurrency, prefetch_bytes=budget)
+    async def handle(event, context):
+        nonlocal peak
+        handled.add(event.stream)
+        if len(handled) % 50 == 0:
+            alive = sum(type(one) is Event and one.type == "Large" for one in gc.get_objects())
+            peak = max(peak, alive * size)
+        await asyncio.sleep(0.005)
+
+    async with running(handle):
+        await caught_up(client)
+    assert len(handled) == count
+    assert 0 < peak <= budget * 1.25
