@@ -26,7 +26,9 @@ from allsource.node.replica.quarantine import remembered
 from allsource.storage.files.directory import DataDirectory, claim_existing, claim_to_read
 from allsource.storage.files.format import read_format
 from allsource.storage.interface import Storage
+from allsource.storage.model.deletions import state_at
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, StorageFault
+from allsource.storage.model.partition import is_system_stream
 from allsource.storage.platform import require_rocksdb
 
 FAULTS_SHOWN = 20
@@ -99,8 +101,10 @@ class Finding(NamedTuple):
     partition: int
     entries: int
     events: int
-    """0, like `entries`, if the end of the log cannot be determined."""
+    """The events that are not deleted, without system records. Corrupt indexes make it an upper bound."""
     faults: list[str]
+    positions: int
+    """0, like `entries`, if the end of the log cannot be determined."""
 
 
 def _node(file: Path, node_id: str) -> Subject:
@@ -186,23 +190,39 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
     with progress:
         # One more for each partition, so that a store without events has a length too.
         task = progress.add_task("entries", total=sum(entries + 1 for entries, _ in ends.values()))
-        for partition, (entries, events) in ends.items():
+        for partition, (entries, positions) in ends.items():
             progress.update(task, description=f"partition {partition}")
             faults = list(storage.verify(partition))
             with suppress(Corrupt):  # corrupt metadata was already reported
                 if faults and (found := remembered(storage, partition)):
                     faults.append(f"partition {partition}: quarantined by its node: {found}")
-            yield Finding(partition, entries, events, faults)
+            yield Finding(
+                partition, entries, _count_events(storage, partition, positions), faults, positions
+            )
             progress.advance(task, entries + 1)
 
 
 def _end(storage: Storage, partition: int) -> tuple[int, int]:
-    """The number of entries and events in a partition's log; 0 if unknown."""
+    """The number of entries and positions in a partition's log; 0 if unknown."""
     try:
         state = storage.load(partition)
     except StorageFault:
         return 0, 0
     return state.last_index, state.next_position - 1
+
+
+def _count_events(storage: Storage, partition: int, positions: int) -> int:
+    """The events that readers can get, or `positions` if the indexes are unreadable."""
+    events, after = 0, ""
+    try:
+        while positions and (streams := storage.streams(partition, after=after)):
+            for stream, head in streams:
+                if not is_system_stream(stream):
+                    events += head.version - state_at(storage, partition, stream)[0].first_version + 1
+            after = streams[-1][0]
+    except StorageFault:
+        return positions
+    return events
 
 
 def _as_json(subject: Subject, findings: list[Finding], unreadable: list[str]) -> dict[str, Any]:
