@@ -15,7 +15,8 @@ from allsource.node.http.backups import LogPage
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, Unavailable
-from allsource.storage.model.scavenge import rewritten_as_of
+from allsource.storage.model.partition import deletions_stream
+from allsource.storage.model.scavenge import progress_of, rewritten_as_of
 
 PAGE_BYTES = 512 << 10
 _LAST_BACKUP = "last-backup"
@@ -50,6 +51,7 @@ class Backups:
             )
         try:
             records = self._storage.records(partition, first, last, PAGE_BYTES) if first <= last else []
+            pending = self._first_pending_deletion(partition)
         except Corrupt as error:
             member.driver.quarantine(partition, error)
             raise Unavailable(f"this replica is corrupt: {error.message}", partition=partition) from error
@@ -59,7 +61,22 @@ class Backups:
             log.term_at(first - 1) or 0,
             tuple(log.lineage),
             min(commit, rewritten_as_of(self._storage, partition)),  # a forced recovery can shorten a log
+            (max(self._wall_us(), log.last_timestamp_us), commit + 1)
+            if pending is None
+            else (pending[0], min(pending[1], commit + 1)),
         )
+
+    def _first_pending_deletion(self, partition: int) -> tuple[int, int] | None:
+        """The timestamp and index of the first deletion record whose data is still in the log. The
+        timestamp is 0 if a gap has replaced that record, and the index is then that of the next one."""
+        storage = self._storage
+        if not storage.has_deletions:
+            return None
+        stream = deletions_stream(partition, storage.partition_count)
+        version = progress_of(storage, partition).cleared + 1
+        for piece in storage.slices(partition, stream, version, forward=True, slices_max=1):
+            return piece.timestamp_us if piece.first_version == version else 0, piece.index
+        return None
 
     def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""

@@ -23,11 +23,13 @@ from allsource.cli.backup.manifest import (
     Segment,
     decode_manifest,
     decode_segment,
+    deleted_since,
     encode_manifest,
 )
 from allsource.cli.backup.stores import open_store
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.times import as_microseconds, read_time
 
 _MANIFEST = re.compile(rf"\w+/({ID})\.json")
 _SEGMENT = re.compile(rf"{SEGMENTS}/\.?({ID})-[0-9]+-[0-9]+\.log(\.\w+)?")
@@ -41,6 +43,15 @@ class Pruning(NamedTuple):
     unfinished: list[str]
     files: dict[str, int]
     """The segments, with their sizes."""
+
+
+class Remains(NamedTuple):
+    """What is known about deleted data in the backups that `prune` keeps."""
+
+    may_hold_deleted: bool
+    """Whether they may hold the data of a deletion that one of them contains."""
+    clean_before_us: int
+    """They hold no data that was deleted before this time. 0 if there is no such time."""
 
 
 class Archive:
@@ -110,7 +121,7 @@ class Archive:
 
     def verify(self, ids: Iterable[str], progress: Callable[[int, float], None]) -> dict[str, list[str]]:
         """Read everything that these backups need, and return the faults of each. `progress` receives the
-        number of events in each segment, and the completed fraction."""
+        number of positions in each segment, and the completed fraction."""
         faults: dict[str, list[str]] = {}
         users: dict[Segment, list[str]] = {}
         for backup_id in ids:
@@ -149,6 +160,24 @@ class Archive:
         for name in files:
             self.store.remove(name)
         return plan._replace(files=files)
+
+    def remains(self, plan: Pruning) -> Remains:
+        """Judge the files that a plan keeps, before or after it is carried out. This reads no segment."""
+        sizes, removed = self.store.sizes(SEGMENTS), {*plan.backups, *plan.unfinished}
+        kept: list[Manifest] = []
+        taken_us = 0
+        for backup_id, folder in self.history():
+            if backup_id not in removed:
+                with suppress(FileNotFoundError):  # another command has just completed or removed it
+                    kept.append(self.manifest(backup_id, folder))
+                    if folder == BACKUPS:
+                        taken_us = as_microseconds(read_time(kept[-1].taken))
+        segments = {one.name: one for manifest in kept for one in manifest.segments()}
+        unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
+        if unlisted and any(any(one.deletion) for one in segments.values()):  # of an unfinished backup
+            return Remains(True, 0)
+        since_us = deleted_since(kept)
+        return Remains(False, taken_us) if since_us is None else Remains(True, min(since_us, taken_us))
 
     def _unused(self, backups: Collection[str], unfinished: Collection[str]) -> dict[str, int]:
         """The segments that nothing needs but these manifests. The order of the listings matters: a backup

@@ -8,17 +8,21 @@ from typing import Any
 
 import click
 
-from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.archive import Archive, Remains
 from allsource.cli.backup.copying import take_backup
-from allsource.cli.backup.manifest import BACKUPS, Manifest
+from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
 _as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+_TO_REMOVE_IT = (
+    "To remove it, run `allsource scavenge --wait`, take a backup with --full, and prune the others"
+)
 
 
 class _CreateByDefault(click.Group):
@@ -51,23 +55,28 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
 
     The backup is the cluster at one instant, with everything that was acknowledged before the command
     began: events, marks, consumer groups and retention policies. The command copies only what DEST lacks,
-    so running it again also resumes an interrupted backup. It needs the role `admin`, or the cluster secret
-    in the config file.
+    so running it again without --full also resumes an interrupted backup. It needs the role `admin`, or
+    the cluster secret in the config file.
 
     DEST keeps the bytes of events that were deleted after it received them. To remove those, run `allsource
     scavenge --wait`, take a backup with --full, and then run `allsource backup prune`.
     """
     archive = Archive(destination)
-    with showing("copied") as line:
+    with showing("copied", "positions") as line:
         taken = run_loop(take_backup(target, archive, full=full, progress=line.passed))
     facts = _facts(taken.manifest)
+    may_hold_deleted = deleted_since([taken.manifest]) is not None
     if as_json:
-        echo_json({**facts, "copied_bytes": taken.copied_bytes, "resumed": taken.resumed})
+        copied = {"copied_bytes": taken.copied_bytes, "resumed": taken.resumed}
+        echo_json({**facts, **copied, "may_hold_deleted": may_hold_deleted})
     else:
         say(
-            f"backup {facts['id']} is complete: {facts['events']:,} events, {_mib(facts['size_bytes'])} MiB"
-            f" in {destination}, of which {_mib(taken.copied_bytes)} MiB were copied now"
+            f"backup {facts['id']} is complete: {_count(facts['positions'], 'position')},"
+            f" {_mib(facts['size_bytes'])} MiB in {destination}, of which {_mib(taken.copied_bytes)} MiB"
+            " were copied now"
         )
+    if may_hold_deleted and (full or taken.resumed):
+        note(f"warning: this backup may hold deleted data. {_TO_REMOVE_IT}")
     return 0
 
 
@@ -78,7 +87,8 @@ def list_backups(destination: str, as_json: bool) -> int:
     """List the backups in DEST, oldest first.
 
     The backups of one chain share files. A chain begins with a full backup. The size counts everything that
-    a restore of the backup reads.
+    a restore of the backup reads. Each event has a position, and so has each system record and each deleted
+    event.
     """
     archive, found = Archive(destination), list[dict[str, Any]]()
     for backup_id, folder in archive.history():
@@ -93,7 +103,7 @@ def list_backups(destination: str, as_json: bool) -> int:
         echo_json({"backups": found})
     elif found:
         echo_table(
-            "", ("backup", "state", "taken", "cluster", "chain", "events", "MiB"), list(map(_row, found))
+            "", ("backup", "state", "taken", "cluster", "chain", "positions", "MiB"), list(map(_row, found))
         )
     else:
         say(f"{destination} holds no backup")
@@ -112,7 +122,7 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     """
     archive = Archive(destination)
     ids = archive.complete(wanted)
-    with showing("verified") as line:
+    with showing("verified", "positions") as line:
         faults = archive.verify([wanted] if wanted else ids, line.passed)
     if wanted is None:
         faults |= {one: [f"{BACKUPS}/{one}.json is missing"] for one in archive.lost()}
@@ -125,6 +135,13 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     return int(not is_intact)
 
 
+def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+    try:
+        return None if text is None else as_microseconds(read_time(text))
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not {TIME_FORMS}") from None
+
+
 @backup.command()
 @_destination
 @click.option(
@@ -135,14 +152,24 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     metavar="N",
     help="How many of the newest backups to keep.",
 )
+@click.option(
+    "--deleted-before",
+    "before_us",
+    metavar="TIME",
+    callback=_microseconds,
+    help="Exit with status 1 if the kept backups may hold data that was deleted before this time.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be removed, and remove nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @_as_json
-def prune(destination: str, keep: int, dry_run: bool, yes: bool, as_json: bool) -> int:
+def prune(
+    destination: str, keep: int, before_us: int | None, dry_run: bool, yes: bool, as_json: bool
+) -> int:
     """Remove old backups from DEST, and the files that only they need.
 
     An incremental backup needs the files of the earlier backups in its chain. So space is freed, and
     deleted events leave DEST, only when a whole chain goes. Take a backup with --full to begin a new chain.
+    The command reports whether the kept backups may still hold deleted data.
     """
     archive = Archive(destination)
     plan = archive.plan_pruning(keep)
@@ -159,18 +186,35 @@ def prune(destination: str, keep: int, dry_run: bool, yes: bool, as_json: bool) 
             require_terminal("pass --yes to proceed")
             click.confirm("Remove them?", abort=True, err=True)
         plan = archive.prune(plan)
+    remains = archive.remains(plan)
     if as_json:
         sizes = {"files": len(plan.files), "size_bytes": sum(plan.files.values())}
-        echo_json({"dry_run": dry_run, "backups": plan.backups, "unfinished": plan.unfinished, **sizes})
+        removed = {"backups": plan.backups, "unfinished": plan.unfinished, **sizes}
+        time = rfc3339(remains.clean_before_us) if remains.clean_before_us else None
+        kept = {"may_hold_deleted": remains.may_hold_deleted, "clean_before": time}
+        echo_json({"dry_run": dry_run, **removed, **kept})
     else:
         say(f"{'would remove' if dry_run else 'removed'} {summary()}")
+        say(_describe(remains))
+    if before_us is not None and before_us > remains.clean_before_us:
+        raise click.ClickException(
+            f"the kept backups may hold data that was deleted before {rfc3339(before_us)}. {_TO_REMOVE_IT}"
+        )
     return 0
 
 
+def _describe(remains: Remains) -> str:
+    time = rfc3339(remains.clean_before_us)
+    if not remains.may_hold_deleted:
+        return f"the kept backups hold no data that was deleted before {time}"
+    data = f"data that was deleted since {time}" if remains.clean_before_us else "deleted data"
+    return f"the kept backups may still hold {data}. {_TO_REMOVE_IT}"
+
+
 @contextmanager
-def showing(doing: str) -> Iterator[ProgressLine]:
+def showing(doing: str, things: str = "events") -> Iterator[ProgressLine]:
     """A progress line that is erased at the end."""
-    line = ProgressLine(doing)
+    line = ProgressLine(doing, things)
     try:
         yield line
     finally:
@@ -184,14 +228,19 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
         "cluster": manifest.cluster,
         "cluster_id": manifest.cluster_id,
         "chain": manifest.chain,
-        "events": manifest.events,
+        "positions": manifest.events,
+        "events": manifest.events,  # the released name of `positions`
         "size_bytes": sum(segment.size for segment in manifest.segments()),
     }
 
 
 def _row(facts: dict[str, Any]) -> list[str]:
     names = [facts.get(key) or "" for key in ("id", "state", "taken", "cluster", "chain")]
-    return [*names, f"{facts.get('events', 0):,}", _mib(facts.get("size_bytes", 0))]
+    return [*names, f"{facts.get('positions', 0):,}", _mib(facts.get("size_bytes", 0))]
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _mib(size: int) -> str:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from http import HTTPStatus
 from typing import NamedTuple
 
@@ -67,19 +67,18 @@ class _NodeFailed(Exception):
 async def take_backup(
     target: Target, archive: Archive, *, full: bool, progress: Callable[[int, float | None], None]
 ) -> Taken:
-    """Add a backup to the archive. `progress` receives the number of events in each page, and the completed
-    fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next call."""
-    async with target.connect() as client:
-        described = await client.cluster()
-    status = ClusterStatus.read(described)
-    timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
-    async with target.web.session(timeout, status.founding_id) as http:
-        nodes = _Nodes(http, target, status)
-        await nodes.check_access()
-        logs: list[list[Segment]] = [[] for _ in status.partitions]
-        empty = Manifest("", status.cluster, described["cluster_id"], status.founding_id, "", "", logs)
-        manifest, resumed = await asyncio.to_thread(_begin, archive, empty, full=full)
-        copy = _Copy(nodes, archive, manifest, progress)
+    """Add a backup to the archive. `progress` receives the number of positions in each page, and the
+    completed fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next
+    call."""
+    async with AsyncExitStack() as stack:
+        try:
+            nodes, empty = await _connect(target, stack)
+            manifest, resumed = await asyncio.to_thread(_begin, archive, empty, full=full)
+        except BaseException:
+            if full:
+                note("allsource: the full backup has not begun; repeat the command with --full")
+            raise
+        copy = _Copy(nodes, archive, manifest, progress, full=full)
         try:
             cut_at = await copy.run()
         except BaseException:
@@ -89,6 +88,19 @@ async def take_backup(
         manifest = await asyncio.to_thread(_finish, archive, manifest, resumed)
         await nodes.report(time.monotonic() - cut_at)
         return Taken(manifest, copy.copied_bytes, bool(resumed))
+
+
+async def _connect(target: Target, stack: AsyncExitStack) -> tuple[_Nodes, Manifest]:
+    """The nodes of the cluster, and an empty manifest that describes it."""
+    async with target.connect() as client:
+        described = await client.cluster()
+    status = ClusterStatus.read(described)
+    timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
+    http = await stack.enter_async_context(target.web.session(timeout, status.founding_id))
+    nodes = _Nodes(http, target, status)
+    await nodes.check_access()
+    logs: list[list[Segment]] = [[] for _ in status.partitions]
+    return nodes, Manifest("", status.cluster, described["cluster_id"], status.founding_id, "", "", logs)
 
 
 def _begin(archive: Archive, empty: Manifest, *, full: bool) -> tuple[Manifest, str]:
@@ -232,8 +244,11 @@ class _Copy:
         archive: Archive,
         manifest: Manifest,
         progress: Callable[[int, float | None], None],
+        *,
+        full: bool,
     ) -> None:
         self.copied_bytes = 0
+        self._is_full = full
         self._has_written = False
         self._nodes = nodes
         self._archive = archive
@@ -264,12 +279,14 @@ class _Copy:
                 note(f"allsource: {failure}; retrying")
                 await asyncio.sleep(PAUSE_S)
                 await self._nodes.refresh()
-        raise Unavailable(f"the backup is unfinished: {failure}. Run the command again to resume it")
+        how = " without --full" if self._is_full else ""
+        raise Unavailable(f"the backup is unfinished: {failure}. Run the command again{how} to resume it")
 
     async def suspend(self) -> None:
-        """Store the progress for the next command, or leave no trace if there is none."""
+        """Store the progress for the next command, or leave no trace if there is none. The start of a
+        full backup counts as progress, because the next command would otherwise continue the old chain."""
         await self._saved()
-        if self._has_written:
+        if self._has_written or self._is_full:
             await asyncio.to_thread(self._archive.save, self._manifest, UNFINISHED)
         else:
             await asyncio.to_thread(self._archive.discard, self._manifest.id, UNFINISHED)
@@ -306,6 +323,7 @@ class _Copy:
         """
         end, as_of, size = self._manifest.end(partition), last, 0
         entries: list[Entry] = []
+        cleared: list[tuple[int, int]] = []
         while True:  # also with nothing to copy, to compare the histories
             page, new = await self._nodes.page(node, partition, end.index + 1, last)
             if end.index > last or not _continues(end, page, new):
@@ -320,15 +338,19 @@ class _Copy:
                 self._progress(sum(one.count for one in new), self._indexes_read / self._indexes_wanted)
                 end = LogEnd.at(new[-1], history_at(page.lineage, new[-1].index))
                 entries += new
+                cleared.append(page.cleared_before)
                 size += sum(len(one.record) for one in new)
             if entries and (size >= SEGMENT_BYTES or end.index >= last):
-                await self._store(partition, entries, end, as_of)
-                entries, size = [], 0
+                times, indexes = zip(*cleared, strict=True)
+                await self._store(partition, entries, end, as_of, (min(times), min(indexes)))
+                entries, cleared, size = [], [], 0
             if end.index >= last:
                 return as_of == last
 
-    async def _store(self, partition: int, entries: list[Entry], end: LogEnd, as_of: int) -> None:
-        segment, content = encode_segment(self._manifest.id, entries, end, as_of)
+    async def _store(
+        self, partition: int, entries: list[Entry], end: LogEnd, as_of: int, cleared_before: tuple[int, int]
+    ) -> None:
+        segment, content = encode_segment(self._manifest.id, entries, end, as_of, cleared_before)
         self._has_written = True  # the thread completes the file even if this task is cancelled
         await asyncio.to_thread(self._archive.store.write, segment.name, content)
         self._manifest.logs[partition].append(segment)

@@ -11,7 +11,7 @@ backups wrote. An ID is a sequence number and a random suffix, so two writers ne
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 
 import msgspec
@@ -65,6 +65,8 @@ class Segment(msgspec.Struct, frozen=True, omit_defaults=True):
     """The first index that scavenging may have changed, or 0."""
     rewritten_as_of: int = 0
     """No such change rests on a record after this index."""
+    cleared_before: tuple[int, int] = (0, 0)
+    """A timestamp and an index. The file holds no data that was deleted before them."""
 
 
 class Manifest(msgspec.Struct):
@@ -91,7 +93,7 @@ class Manifest(msgspec.Struct):
 
     @property
     def events(self) -> int:
-        """The number of positions in all partitions, including those of deleted events."""
+        """The number of positions in all partitions, including system records and deleted events."""
         return sum(self.end(partition).next_position - 1 for partition in range(len(self.logs)))
 
     def is_of(self, cluster_id: str, founding_id: str) -> bool:
@@ -99,6 +101,23 @@ class Manifest(msgspec.Struct):
         return self.cluster_id == cluster_id and (
             self.founding_id == founding_id or not (self.founding_id and founding_id)
         )
+
+
+def deleted_since(manifests: Iterable[Manifest]) -> int | None:
+    """The time from which on deleted data may remain in these backups, or 0 if it is unknown. None if they
+    hold no data of any deletion that one of them contains."""
+    logs: dict[int, list[Segment]] = {}
+    for manifest in manifests:
+        for partition, log in enumerate(manifest.logs):
+            logs.setdefault(partition, []).extend(log)
+    times = []
+    for log in logs.values():
+        if deletions := [one.deletion for one in log if any(one.deletion)]:
+            # A forced recovery uses indexes again, so a later time counts too.
+            newest_us, highest = map(max, zip(*deletions, strict=True))
+            cleared = (one.cleared_before for one in log)
+            times += [time_us for time_us, index in cleared if highest >= index or newest_us > time_us]
+    return min(times, default=None)
 
 
 class _File(msgspec.Struct):
@@ -131,7 +150,11 @@ def _digest(form: int, body: bytes) -> str:
 
 
 def encode_segment(
-    backup_id: str, entries: Sequence[Entry], end: LogEnd, rewritten_as_of: int
+    backup_id: str,
+    entries: Sequence[Entry],
+    end: LogEnd,
+    rewritten_as_of: int,
+    cleared_before: tuple[int, int],
 ) -> tuple[Segment, bytes]:
     """The description and the content of a segment file."""
     content = b"".join(part for one in entries for part in (_LENGTH.pack(len(one.record)), one.record))
@@ -148,6 +171,7 @@ def encode_segment(
         max(((one.timestamp_us, one.index) for one in entries if _deletes(one)), default=(0, 0)),
         rewritten,
         rewritten_as_of if rewritten else 0,
+        cleared_before,
     )
     return segment, content
 

@@ -38,6 +38,8 @@ class LogPage(msgspec.Struct):
     lineage: tuple[Fork, ...]
     rewritten_as_of: int
     """See `scavenge.rewritten_as_of`."""
+    cleared_before: tuple[int, int] = (0, 0)
+    """A timestamp and an index. The records hold no data that was deleted before them."""
 
 
 class BackupDone(msgspec.Struct, forbid_unknown_fields=True):

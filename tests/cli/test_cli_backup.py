@@ -6,16 +6,19 @@ import asyncio
 import json
 import math
 import shutil
+import time
 
 import aiohttp
 import pytest
 import structlog
+from msgspec.structs import replace
 
 from allsource import RetentionPolicy
 from allsource.cli.app import run
 from allsource.cli.backup import copying
-from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.archive import Archive, id_after
 from allsource.cli.backup.copying import take_backup
+from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
@@ -358,20 +361,129 @@ async def test_deleted_events_stay_deleted_and_leave_with_their_chain(site):
     assert sorted(one[2:4] for one in live) == [("erased", 1), ("truncated", 10)]
     assert await site.restored() == live
 
-    def holds_marker():
-        return any(MARKER.encode() in content for content in site.files().values())
-
     assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
-    assert holds_marker()
+    assert holds_marker(site)
     await site.backup(full=True)
     (site.dest / "notes.txt").write_text("not a backup's")
     assert site.command("backup", "prune", site.dest, "--dry-run")[1]["files"] > 0
     assert site.command("backup", "prune", site.dest)[0] == 2
-    assert holds_marker()
+    assert holds_marker(site)
     assert site.command("backup", "prune", site.dest, "--yes")[0] == 0
-    assert not holds_marker()
+    assert not holds_marker(site)
     assert (site.dest / "notes.txt").exists()
     assert await site.restored() == live
+
+
+def holds_marker(site):
+    return any(MARKER.encode() in content for content in site.files().values())
+
+
+async def erase_marker(site):
+    """Erase an event that holds the marker, and return a time just after that."""
+    await site.client.erase("customer")
+    return rfc3339(time.time_ns() // 1000)
+
+
+def prune(site, erased_at, *options):
+    """The exit status, and whether the kept backups may hold deleted data."""
+    status, said = site.command(
+        "backup", "prune", site.dest, "--yes", "--deleted-before", erased_at, *options
+    )
+    return status, said["may_hold_deleted"]
+
+
+@pytest.fixture
+async def customer(site):
+    """A site with a backup that holds the marker. Its node scavenges only when the test does."""
+    site.nodes.running["n1"].parts.participation.member.scavenger.stop()
+    await site.client.append("customer", NewEvent.json("T", MARKER))
+    await site.backup()
+    return site
+
+
+async def test_prune_says_when_the_kept_backups_may_hold_deleted_data(customer, capsys):
+    site, before = customer, rfc3339(time.time_ns() // 1000)
+    erased_at = await erase_marker(site)
+    assert prune(site, erased_at) == (1, False)  # no backup contains the erasure
+    await site.backup()
+    assert prune(site, erased_at) == (1, True)
+    await site.backup(full=True)  # from a replica that has not scavenged
+    assert (prune(site, erased_at), holds_marker(site)) == ((1, True), True)
+    assert prune(site, before) == (0, True)
+    assert run(["backup", "prune", str(site.dest)]) == 0
+    assert "may still hold" in capsys.readouterr().out
+    site.scavenge()
+    await site.backup(full=True)
+    assert prune(site, erased_at, "--keep", 2) == (1, True)
+    assert (prune(site, erased_at, "--dry-run"), holds_marker(site)) == ((0, False), True)
+    assert (prune(site, erased_at), holds_marker(site)) == ((0, False), False)
+
+
+async def test_a_full_backup_warns_if_the_cluster_has_not_scavenged(customer, capsys, monkeypatch):
+    monkeypatch.setattr("allsource.cli.backup.command.run_loop", asyncio.run)  # in a thread
+    await erase_marker(customer)
+    for is_scavenged in (False, True):
+        words = ["backup", str(customer.dest), "--full", "--json", "--config", str(customer.old)]
+        assert await asyncio.to_thread(run, words) == 0
+        said = capsys.readouterr()
+        assert json.loads(said.out)["may_hold_deleted"] == ("warning" in said.err) == (not is_scavenged)
+        customer.scavenge()
+
+
+async def test_files_that_no_manifest_vouches_for_may_hold_deleted_data(customer):
+    site, erased_at = customer, await erase_marker(customer)
+    site.scavenge()
+    manifest = (await site.backup(full=True)).manifest
+    assert prune(site, erased_at) == (0, False)
+
+    killed = replace(manifest, id=id_after(manifest.id))
+    site.archive.save(killed, UNFINISHED)
+    site.archive.store.write(f"segments/{killed.id}-0-1.log", b"copied from any replica")
+    assert prune(site, erased_at) == (1, True)
+    site.archive.discard(killed.id, UNFINISHED)
+    assert prune(site, erased_at) == (0, False)
+
+    released = [[replace(one, cleared_before=(0, 0)) for one in log] for log in manifest.logs]
+    site.archive.save(replace(manifest, logs=released), BACKUPS)
+    assert prune(site, erased_at) == (1, True)
+
+
+async def test_a_full_backup_that_fails_early_is_not_resumed_as_the_old_chain(
+    customer, monkeypatch, capsys
+):
+    site, erased_at = customer, await erase_marker(customer)
+    site.scavenge()
+
+    async def failing(*_):
+        raise copying._NodeFailed("down")
+
+    for step, is_begun in (("_ask", False), ("cut", True)):
+        with monkeypatch.context() as patch:
+            patch.setattr(copying._Nodes, step, failing)
+            patch.setattr(copying, "PAUSE_S", 0)
+            with pytest.raises(Unavailable) as failure:
+                await site.backup(full=True)
+        assert ("with --full" in capsys.readouterr().err) != is_begun
+        assert ("without --full" in failure.value.message) == is_begun
+    assert (await site.backup()).resumed
+    assert (prune(site, erased_at), holds_marker(site)) == ((0, False), False)
+
+
+async def test_counts_are_named_for_what_they_include(site, capsys):
+    await site.fill(5, "truncated")
+    await site.fill(3)
+    await site.client.truncate("truncated", before=4)
+    await site.client.delete("s-0")
+    await site.client.erase("s-1")
+    await site.backup()
+    live = len(await events_of(site.client))
+    assert [one["positions"] for one in site.command("backup", "list", site.dest)[1]["backups"]] == [11]
+    assert run(["backup", "list", str(site.dest)]) == 0
+    assert "events" not in capsys.readouterr().out
+    site.scavenge()
+    await site.nodes.stop()
+    rows = site.command("verify", "--data-dir", site.old.parent / "n1")[1]["partitions"][:PARTITIONS]
+    assert [sum(row[key] for row in rows) for key in ("events", "positions")] == [live, 11] == [4, 11]
 
 
 async def test_scavenging_after_the_cut_moves_the_cut(site, monkeypatch):
@@ -475,6 +587,7 @@ def test_the_client_secret_makes_no_backup(tmp_path, monkeypatch, capsys):
         "backup verify DEST",
         "backup prune DEST --yes",
         "backup prune DEST --keep 0",
+        "backup prune DEST --deleted-before yesterday",
         "restore DEST --into NEW",
         "restore DEST DEST --into NEW",
         "restore DEST --into NEW --until yesterday",
