@@ -15,8 +15,9 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
 from allsource.cli.members.api import ClusterApi
+from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_LEFT
-from integration.harness import PATIENCE_S, Clusters, end, faults, shell, written_to
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, shell, written_to
 from integration.test_command_line import launched
 
 SEED = 20261218
@@ -110,6 +111,36 @@ async def test_one_node_grows_to_eight_and_shrinks_to_three(clusters: Clusters) 
             assert max(kept) - min(kept) <= 1
     assert failed(writers.history) == []
     assert await faults(cluster, writers.history) == []
+
+
+async def test_a_cluster_moves_to_new_machines_as_apply_advises(clusters: Clusters) -> None:
+    cluster = await founded(clusters, 4, 2, partitions=4, replication_factor=1)
+    async with Client(cluster.addresses[:2], secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        for number in range(20):
+            await client.append(f"s-{number}", NewEvent.json("T", number))
+    new = cluster.config.with_name("new.yaml")
+    settings = yaml.safe_load(cluster.config.read_text())
+    new.touch(mode=0o600)
+    new.write_text(yaml.safe_dump({**settings, "nodes": settings["nodes"][2:]}))
+
+    mistake = await clusters.adopt(new)
+    await mistake.start_all()
+    refusal = await shell(f"! allsource cluster apply {new} --yes 2>&1", new.parent)
+    assert "nothing was changed" in refusal
+    for node in mistake.settings.nodes:
+        await end(mistake, node.id)
+        shutil.rmtree(node.data_dir)
+
+    await allsource(cluster, f"apply {cluster.config} --yes --no-wait")
+    cluster.found("n3", "n4")
+    cluster.start("n3", "n4")
+    await cluster.ready("n3", "n4")
+    for _ in range(2):
+        await allsource(cluster, f"apply {new} --yes")
+    await cluster.ended("n1", "n2")
+    cluster.lose("n1", "n2")
+    async with Client(cluster.addresses[2:], secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        assert sorted([event.json() async for event in client.scan()]) == list(range(20))
 
 
 async def test_a_launch_lets_new_nodes_join_and_explains_how_to_remove_others(clusters: Clusters) -> None:

@@ -19,7 +19,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.sockets.http import why_no_response
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
-from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.errors import Corrupt, MapChanged
 
 FIRST_RESPONSE_S = 15.0
 """How long to wait for any node, including the name lookup and the handshakes."""
@@ -31,6 +31,10 @@ _VIEW = "/v1/cluster"
 
 class NoResponse(click.ClickException):
     """No node responds at the moment."""
+
+
+class OutdatedPlan(click.ClickException):
+    """The cluster map has a newer version than the change was planned for. Nothing was changed."""
 
 
 class ClusterApi:
@@ -92,7 +96,8 @@ class ClusterApi:
         return found
 
     async def change(self, name: str, request: Mapping[str, Any]) -> ClusterMap:
-        """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected."""
+        """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected,
+        which may be `OutdatedPlan`."""
         path, body = f"/v1/cluster/{name}", json.dumps(request).encode()
         headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
         timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S + CHANGE_TIMEOUT_S, connect=FIRST_RESPONSE_S)
@@ -114,6 +119,8 @@ class ClusterApi:
             if response.ok:
                 return ClusterMap.decode(content)
             refusal = _refusal(content, response.status)
+            if refusal.endswith(f"[{MapChanged.code}]"):
+                raise OutdatedPlan(refusal)
             if response.status != 503:  # after a 503, another node may succeed
                 break
         raise click.ClickException(refusal or self._no_response())

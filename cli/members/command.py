@@ -11,19 +11,26 @@ import click
 from allsource.cli.config_file import config_argument, config_option
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
-from allsource.cli.members.api import ClusterApi
-from allsource.cli.members.progress import listening, living, progress, voters
+from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
+from allsource.cli.members.progress import Progress, is_empty, listening, living, progress, voters
 from allsource.cli.members.report import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
 from allsource.cli.members.screen import show, watch
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
-from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.plan import has_same_placement, is_within
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import InvalidRequest
 
 INTERRUPTED = 130
+ATTEMPTS_MAX = 20
+"""How often a change is sent. Each node that joins advances the cluster map."""
+_HOW_TO_MOVE = (
+    "To move a cluster to new machines, apply a file that names its old and its new nodes, start the new"
+    " nodes with that file, and then apply a file that names only the new nodes"
+)
 
 
 @click.group()
@@ -48,6 +55,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @cluster.command()
 @config_argument
 @_change_options
+@click.option("--allow-empty", is_flag=True, help="Accept a new, empty cluster that already matches FILE.")
 def apply(file: Path, **how: bool) -> int:
     """Change the membership to match FILE.
 
@@ -57,6 +65,9 @@ def apply(file: Path, **how: bool) -> int:
 
     Start new nodes before or after this command: `allsource node FILE --id n4`. Address changes that would
     cut off a majority are rejected.
+
+    FILE must name at least one current member, because nodes that know no member found a new cluster. The
+    exit status is 1 if FILE only matches such a cluster, which has never changed or held an event.
     """
     settings = load_settings(file, as_client=True)
 
@@ -156,6 +167,7 @@ class _Change:
         no_wait: bool,
         yes: bool,
         only_plan: bool,
+        allow_empty: bool = False,
     ) -> None:
         """`file` is the config file. `make` predicts the map after `request`, from the current map and the
         nodes' statuses."""
@@ -163,19 +175,38 @@ class _Change:
         self.name, self.request, self.make = name, request, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
         self.only_plan = only_plan or (as_json and not yes)  # a program cannot answer a prompt
+        self.allow_empty = allow_empty
+        self.plan: _Plan
+        """The newest plan."""
         self.founding_id = ""
         """The founding id of the cluster that the plan was made for."""
 
 
+class _Plan(NamedTuple):
+    """A change, as computed for one version of the map."""
+
+    before: ClusterMap
+    after: ClusterMap
+    statuses: Sequence[ClusterStatus]
+    planned: Planned
+
+    @property
+    def has_changes(self) -> bool:
+        return self.after is not self.before
+
+
 def _run(change: _Change) -> int:
-    plan = run_loop(_plan(change))
-    if change.only_plan:
-        return 0
-    version = plan.before.version
-    if plan.has_changes:
-        if change.asks:
-            _ask()  # outside the event loop, where Ctrl-C would wait for the answer
-        version = run_loop(_make(change, plan.before))
+    change.plan = plan = run_loop(_plan(change))
+    try:
+        _review(change, plan)
+        if not plan.has_changes and change.name == "apply":
+            _check_holds_data(change, plan)
+        if change.only_plan:
+            return 0
+        version = _commit(change, plan)
+    finally:
+        if change.as_json:  # one document, with the plan that counts
+            echo_json({"cluster": change.settings.cluster_name, **change.plan.planned.as_json()})
     if not change.waits:
         return 0
     try:
@@ -187,16 +218,15 @@ def _run(change: _Change) -> int:
     return 0
 
 
-class _Plan(NamedTuple):
-    before: ClusterMap
-    has_changes: bool
-    """Whether the change would change anything."""
-
-
 async def _plan(change: _Change) -> _Plan:
-    """Compute and show the plan."""
-    async with ClusterApi(change.settings) as api:
-        before, statuses = await api.map(), await api.statuses()
+    """Compute the plan for the current map."""
+    async with ClusterApi(change.settings, change.founding_id) as api:
+        try:
+            before, statuses = await api.map(), await api.statuses()
+        except NoResponse as error:
+            if change.name != "apply" or change.founding_id:
+                raise
+            raise NoResponse(f"{error.message}. Nothing was changed. {_HOW_TO_MOVE}") from None
         change.founding_id = api.founding_id
     try:
         after = change.make(before, statuses)
@@ -206,10 +236,13 @@ async def _plan(change: _Change) -> _Plan:
         # The arguments are valid; the cluster's current state prevents the change.
         raise click.ClickException(refusal.message) from None
     planned = Planned.of(before, after, statuses, change.settings.storage.catch_up_bytes_per_s)
-    plan = _Plan(before, after is not before)
-    if change.as_json:
-        echo_json({"cluster": change.settings.cluster_name, **planned.as_json()})
-    else:
+    return _Plan(before, after, statuses, planned)
+
+
+def _review(change: _Change, plan: _Plan) -> None:
+    """Show the plan. Raises `ClickException` if its addresses would cut off a majority."""
+    before, after, statuses, planned = plan
+    if not change.as_json:
         say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
         _show(planned, has_changes=plan.has_changes)
     try:  # after the plan, which shows the addresses
@@ -220,7 +253,52 @@ async def _plan(change: _Change) -> _Plan:
     if planned.plan.addresses and not change.as_json:
         for line in elsewhere(after, statuses):
             say(f"after this change, {line}")
-    return plan
+
+
+def _check_holds_data(change: _Change, plan: _Plan) -> None:
+    """For a file that matches the map. Nodes that start with a file that names no member found a cluster of
+    their own, and the file then leads only to that one."""
+    now = plan.before
+    if now.version > 1 or now.removed or any(one.state is not MemberState.MEMBER for one in now.members):
+        return
+    founded = f"this cluster was founded by {', '.join(one.id for one in now.members)}"
+    if not is_empty(plan.statuses):
+        note(f"note: {founded}, and its members have never changed. {_HOW_TO_MOVE}")
+    elif not change.allow_empty:
+        raise click.ClickException(
+            f"nothing was changed: {founded}, and has never held an event. If you meant to create a new"
+            f" cluster, pass --allow-empty. Otherwise stop these nodes and empty their data directories."
+            f" {_HOW_TO_MOVE}"
+        )
+
+
+def _commit(change: _Change, approved: _Plan) -> int:
+    """Make the change, and return the version of the map to wait for.
+
+    The cluster advances its map by itself, and the change is then planned again. A plan that differs is
+    shown, and needs a new confirmation. --yes covers another placement of replicas, but no other change.
+    """
+    plan, needs_approval = approved, change.asks
+    for _ in range(ATTEMPTS_MAX):
+        if not plan.has_changes:
+            return plan.before.version
+        if needs_approval:
+            _ask()  # outside the event loop, where Ctrl-C would wait for the answer
+            approved, needs_approval = plan, False
+        try:
+            return run_loop(_make(change, plan.before))
+        except OutdatedPlan as error:
+            outdated = error
+        shown = plan
+        change.plan = plan = run_loop(_plan(change))
+        is_covered = is_within(plan.before, plan.after, (approved.before, approved.after))
+        if not is_covered or not has_same_placement(plan.after, shown.after):
+            note("the cluster map has changed, and so has the plan")
+            _review(change, plan)
+            if not is_covered and not change.asks:
+                break
+            needs_approval = change.asks
+    raise outdated
 
 
 async def _make(change: _Change, before: ClusterMap) -> int:
@@ -247,6 +325,22 @@ def _ask() -> None:
 
 
 async def _wait(change: _Change, version: int) -> None:
+    goal = change.plan.after.members
+    joining = {one.id for one in goal if one.state is MemberState.JOINING}
+    leaving = {one.id for one in goal if one.state is MemberState.LEAVING}
+    if "node" in change.request:  # the transitions of other members are not this command's
+        joining, leaving = (nodes & {change.request["node"]} for nodes in (joining, leaving))
+
+    def check(now: Progress) -> None:
+        members = {node.id for node in now.newest.nodes}
+        if undone := sorted((joining - members) | (leaving & members)):
+            raise click.ClickException(
+                f"a later change of the cluster map has undone this one for {', '.join(undone)}; check"
+                f" {to_type('cluster', 'status', '--config', change.file)}"
+            )
+
     async with ClusterApi(change.settings, change.founding_id) as api:
         await api.map()
-        await watch(api, version, until_done=True)
+        await watch(api, version, until_done=True, check=check)
+    if leaving:
+        note(f"the data directories of removed nodes may still hold events: {', '.join(sorted(leaving))}")

@@ -109,6 +109,13 @@ def voters(statuses: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
     return {one.partition: one.replicas for one in newest.partitions} if newest else {}
 
 
+def is_empty(statuses: Sequence[ClusterStatus]) -> bool:
+    """Whether nothing was ever appended. False if no replica of some partition responds."""
+    partitions = [(status.node, one) for status in statuses for one in status.partitions]
+    seen = {one.partition for node, one in partitions if node in one.replicas}
+    return bool(seen) and all(one.partition in seen and not one.last_position for _, one in partitions)
+
+
 class TimeEstimate:
     """Estimates the remaining time from the rate at which the missing entries decrease."""
 

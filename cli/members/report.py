@@ -210,6 +210,8 @@ def missing_replicas(now: Progress) -> list[str]:
 def progress_line(now: Progress, left_s: float | None) -> str:
     """A one-line summary of a change's progress."""
     if now.is_done:
+        if found := problems(now):
+            return f"done: no replica is moving and leaders are in place, but {'; '.join(found)}"
         return "done: all replicas have caught up and leaders are in place"
     text = []
     if ownerless := now.newest.ownerless():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from allsource.cli.members.api import ClusterApi, NoResponse
 from allsource.cli.members.progress import Progress, TimeEstimate, progress
@@ -26,13 +26,18 @@ LINE_EVERY_S = 5.0
 _MOVES_SHOWN = 12
 
 
-async def watch(api: ClusterApi, version: int, *, until_done: bool) -> None:
-    """Show the progress toward this version of the map or a newer one, until done or indefinitely."""
+async def watch(
+    api: ClusterApi, version: int, *, until_done: bool, check: Callable[[Progress], None] = lambda _: None
+) -> None:
+    """Show the progress toward this version of the map or a newer one, until done or indefinitely. `check`
+    may raise before a result is shown as done."""
     estimate = TimeEstimate()
     with _Screen() as screen:
         while True:
             now = progress(await api.statuses(), version)
             if now is not None:
+                if now.is_done:
+                    check(now)
                 estimate.add(time.monotonic(), now.newest.lacking)
                 screen.show(now, estimate.left_s())
                 if until_done and now.is_done:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from allsource.cluster.membership.addresses import AddressChange, address_changes
+from allsource.cluster.membership.addresses import AddressChange, Endpoint, address_changes
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.replica_names import node_of
 
@@ -70,6 +70,32 @@ def difference(before: ClusterMap, after: ClusterMap) -> Plan:
         prefers=_both(nodes, _preferred(before), _preferred(after)),
         addresses=address_changes(before, after),
     )
+
+
+def is_within(before: ClusterMap, after: ClusterMap, planned: tuple[ClusterMap, ClusterMap]) -> bool:
+    """Whether a change reaches the goal of the `planned` one, which was made for an older map, and does
+    nothing else. Joining, promoting and renewing replicas in between make no difference."""
+    (old, goal), (now, new) = (map(_settings, pair) for pair in (planned, (before, after)))
+    return (
+        goal.items() <= new.items()
+        and new.items() - now.items() <= goal.items() - old.items()
+        and now.keys() - new.keys() <= old.keys() - goal.keys()
+        and after.removed.keys() - before.removed.keys() <= planned[1].removed.keys()
+    )
+
+
+def has_same_placement(one: ClusterMap, other: ClusterMap) -> bool:
+    """Whether both maps give each partition to the same nodes."""
+    return all(set(one.nodes_of(p)) == set(other.nodes_of(p)) for p in range(one.partitions))
+
+
+def _settings(one: ClusterMap) -> dict[str, object]:
+    """What an operator chooses: each staying member's address and zone, and the replication factor."""
+    staying = _staying(one)
+    chosen = {
+        member.id: (Endpoint.of(member), member.zone) for member in one.members if member.id in staying
+    }
+    return {**chosen, "replication factor": one.replication_factor}  # no id contains a space
 
 
 def _staying(one: ClusterMap) -> set[str]:

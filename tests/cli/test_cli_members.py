@@ -9,6 +9,7 @@ import signal
 import sys
 import threading
 from collections.abc import Collection, Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +23,7 @@ from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import screen
 from allsource.cli.members.api import ClusterApi
-from allsource.cli.members.progress import TimeEstimate, living, progress
+from allsource.cli.members.progress import TimeEstimate, is_empty, living, progress
 from allsource.cli.members.report import head, missing_replicas, progress_line, sizes_in, status_json
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cluster.membership import changes
@@ -59,6 +60,9 @@ class ToyCluster:
         self.map: ClusterMap
         self.looks = 0
         self.down: set[str] = set()
+        self.last_position = 10
+        self.races: list[Change] = []
+        """Each is applied to the map just before the next request to change it."""
 
     def living(self) -> set[str]:
         return {member.id for member in self.map.members} - self.down
@@ -67,6 +71,8 @@ class ToyCluster:
         """Each partition has enough replicas."""
 
     async def change(self, make: Change, expected: int | None = None) -> ClusterMap:
+        if self.races:
+            self.map = self.races.pop(0)(self.map)
         if expected != self.map.version:
             raise MapChanged("the map has changed", map_version=self.map.version)
         self.map, self.looks = make(self.map), 0
@@ -76,7 +82,10 @@ class ToyCluster:
         self.looks += 1
         if self.looks == 3:
             self.map = changes.settle(self._arrived())
-        return describe(self.map, self.down, is_moving=self.looks < 3)
+        view = describe(self.map, self.down, is_moving=self.looks < 3)
+        for partition in view["partitions"]:
+            partition["last_position"] = self.last_position
+        return view
 
     def _arrived(self) -> ClusterMap:
         for member in self.map.members:
@@ -236,6 +245,137 @@ def test_apply_shows_the_plan_confirms_and_waits_for_all_moves(
 
     assert run(["cluster", "apply", five, "--yes"]) == 0
     assert "nothing to change" in capsys.readouterr().out
+
+
+def test_a_file_that_matches_a_new_and_empty_cluster_is_no_success(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(["cluster", "apply", str(file), "--yes"]) == 0
+    toy.last_position = 0
+    capsys.readouterr()
+    for options in (["--yes"], ["--yes", "--no-wait"], ["--plan"], ["--json"]):
+        assert run(["cluster", "apply", str(file), *options]) == 1
+        said = capsys.readouterr().err
+        assert ("nothing was changed" in said, "new machines" in said, "done" in said) == (
+            True,
+            True,
+            False,
+        )
+    assert run(["cluster", "apply", str(file), "--yes", "--allow-empty"]) == 0
+    for _ in range(2):
+        assert run(["cluster", "apply", grown(file, 1, 2, 3, 4), "--yes"]) == 0
+
+
+def test_a_cluster_is_not_called_empty_without_a_replica_of_every_partition(three: ClusterMap) -> None:
+    view = describe(three)
+    for partition in view["partitions"]:
+        partition["last_position"] = 0
+    assert is_empty([ClusterStatus.read(view)])
+    view["partitions"][3]["replicas"] = ["n2"]
+    assert not is_empty([ClusterStatus.read(view)])
+    assert not is_empty([])
+
+
+def joins(number: int) -> Change:
+    """A node that is started without `apply` asks to join."""
+    node = Member(f"n{number}", "127.0.0.1", 100 + number, 200 + number, "", f"disk of n{number}")
+    return lambda now: changes.join(now, node)
+
+
+def renews(now: ClusterMap) -> ClusterMap:
+    return changes.renew(now, 0, "n1", now.copy_at(0, "n1") or 0)
+
+
+def members(toy: ToyCluster) -> list[str]:
+    return [one.id for one in toy.map.members if one.state is not MemberState.LEAVING]
+
+
+def answer(monkeypatch: pytest.MonkeyPatch, *answers: bool) -> list[bool]:
+    """Answer the prompts. Returns the answers that are left."""
+    left = list(answers)
+
+    def confirm(*_: object, **__: object) -> None:
+        if not left.pop(0):
+            raise click.Abort
+
+    monkeypatch.setattr(click, "confirm", confirm)
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+    return left
+
+
+@pytest.mark.parametrize("words", ["apply FILE", "remove n3", "remove n3 --dead", "replace n3"])
+def test_a_change_outlasts_the_clusters_own_changes_of_the_map(
+    toy: ToyCluster, file: Path, monkeypatch: pytest.MonkeyPatch, words: str
+) -> None:
+    toy.down, toy.races = {"n3"}, [renews, renews]
+    left = answer(monkeypatch, True)
+    config = [] if "FILE" in words else ["--config", str(file)]
+    assert run(["cluster", *words.replace("FILE", grown(file, 1, 2)).split(), *config, "--no-wait"]) == 0
+    assert (toy.map.version, left) == (3, [])
+
+
+@pytest.mark.parametrize("joining", [(4,), (5, 4)])
+def test_nodes_of_the_file_may_join_by_themselves_meanwhile(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str], joining: tuple[int, ...]
+) -> None:
+    toy.races = list(map(joins, joining))
+    assert run(["cluster", "apply", grown(file, 1, 2, 3, 4, 5), "--yes", "--json", "--no-wait"]) == 0
+    assert members(toy) == ["n1", "n2", "n3", "n4", "n5"]
+    assert json.loads(capsys.readouterr().out)["map_version"] == toy.map.version
+
+
+@pytest.mark.parametrize(
+    ("words", "race"),
+    [
+        ("apply FILE", joins(5)),
+        ("apply FILE", lambda now: changes.leave(now, "n2")),
+        ("apply FILE", lambda now: changes.apply(now, now.members, 2)),
+        ("remove n3", lambda now: changes.leave(now, "n2")),
+        (
+            "replace n3",
+            lambda now: changes.join(changes.lose(now, "n3"), replace(now.members[2], replica_id="new")),
+        ),
+    ],
+)
+def test_a_plan_that_does_something_else_needs_a_new_confirmation(
+    toy: ToyCluster, file: Path, monkeypatch: pytest.MonkeyPatch, words: str, race: Change
+) -> None:
+    config = [] if "FILE" in words else ["--config", str(file)]
+    command = ["cluster", *words.replace("FILE", grown(file, 1, 2, 3, 4)).split(), *config, "--no-wait"]
+    first, toy.down = toy.map, {"n3"}
+    for options, answers, status in ((["--yes"], (), 1), ([], (True, False), 130), ([], (True, True), 0)):
+        toy.map, toy.races, toy.looks = first, [race], 10
+        left = answer(monkeypatch, *answers)
+        assert (run([*command, *options]), left) == (status, [])
+        assert (toy.map == race(first)) == bool(status)
+
+
+def test_another_placement_is_shown_and_confirmed(
+    toy: ToyCluster, file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    first = toy.map
+    for options, answers in ((["--yes"], ()), ([], (True, True))):
+        toy.map, toy.races, toy.looks = first, [joins(4)], 10
+        left = answer(monkeypatch, *answers)
+        assert run(["cluster", "remove", "n3", "--config", str(file), "--no-wait", *options]) == 0
+        assert (members(toy), left) == (["n1", "n2", "n4"], [])
+        assert re.search("^n4 ", capsys.readouterr().out, re.MULTILINE)
+
+
+def test_a_change_that_another_one_has_undone_is_not_done(
+    toy: ToyCluster, file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    three, change = toy.map.members, toy.change
+
+    async def undone(make: Change, expected: int | None = None) -> ClusterMap:
+        made = await change(make, expected)
+        toy.map = changes.apply(made, three, 3)
+        return made
+
+    monkeypatch.setattr(toy, "change", undone)
+    for words in (["apply", grown(file, 1, 2, 3, 4)], ["remove", "n3", "--config", str(file)]):
+        assert run(["cluster", *words, "--yes"]) == 1
+        assert "done:" not in capsys.readouterr().err
 
 
 def test_a_signal_at_the_prompt_ends_the_command_and_changes_nothing(
@@ -402,6 +542,7 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
     found = progress([ClusterStatus.read(describe(three, {"n2"}))])  # which cannot lead what it should
     assert found is not None
     assert found.is_done
+    assert "n2 is down" in progress_line(found, None)
     assert missing_replicas(found) == ["n2 has been down for 3m10s: 32 partitions (0-31) lack a replica"]
 
 
