@@ -15,6 +15,9 @@ At even intervals the cluster is checkpointed under load, checked in the same wa
 cluster of three to five nodes is restored from the checkpoints, and the same streams continue there
 (`restores`).
 
+Last, the steps and the oracle of the lifecycle test (`tests.lifecycle`) run on real processes, with
+consumer groups, retention, backups and exports.
+
 The script stays within what a cluster can tolerate: it wipes a disk only while all other replicas are
 healthy.
 """
@@ -40,6 +43,7 @@ from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.numbers import percentile, ranges
 from allsource.cli.targets import connect
 from allsource.storage.model.partition import DELETIONS
+from tests.lifecycle import run as lifecycle
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
 from tests.torture.deletions import Deleter, judge_deletions, judge_files, judge_returned
@@ -49,6 +53,7 @@ from tests.torture.steps import MEMBERS_MIN, Steps
 NODES, FOUNDERS = 6, 4
 PATIENCE_S = 90.0
 MINUTES_PER_RESTORE = 3
+MINUTES_PER_LIFECYCLE = 10
 WRITERS_PAUSE_S = 0.4
 """The pause of each of the 128 writers. An hour produces a million events for `verify` and the checker."""
 DELETERS, DELETED = 8, "deleted-"
@@ -202,10 +207,19 @@ def main() -> int:
         type=int,
         help=f"how many (default: one for every {MINUTES_PER_RESTORE} minutes begun)",
     )
+    parser.add_argument(
+        "--lifecycles",
+        type=int,
+        help="how many seeds of the lifecycle test follow"
+        f" (default: one for every {MINUTES_PER_LIFECYCLE} minutes begun)",
+    )
     options = parser.parse_args()
+    lifecycles = (
+        ceil(options.minutes / MINUTES_PER_LIFECYCLE) if options.lifecycles is None else options.lifecycles
+    )
     restores = ceil(options.minutes / MINUTES_PER_RESTORE) if options.restores is None else options.restores
-    if restores < 0:
-        parser.error("--restores must be 0 or more")
+    if min(restores, lifecycles) < 0:
+        parser.error("--restores and --lifecycles must be 0 or more")
     print(f"seed {options.seed}", flush=True)
     own_network()
     directory = Path(tempfile.mkdtemp(prefix="allsource-torture-"))
@@ -217,6 +231,11 @@ def main() -> int:
         print(f"data and logs are kept in {directory}")
     else:
         shutil.rmtree(directory)
+    for seed in range(options.seed, options.seed + lifecycles):  # on the loopback of the own network
+        outcome = lifecycle.run(seed, processes=True)
+        print(f"lifecycle seed {seed}: {len(outcome.calls)} steps", flush=True)
+        if outcome.failure:
+            complaints.append(outcome.report("scripts/lifecycle --processes"))
     for line in complaints[:50]:
         print("FAILED: " + line)
     print("all held" if not complaints else f"{len(complaints)} complaints")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.parametrize("program", ["tests.torture", "tests.network"])
+@pytest.mark.parametrize("program", ["tests.torture", "tests.network", "tests.lifecycle"])
 def test_a_long_run_starts(program):
     command = [sys.executable, "-m", program, "--help"]
     ran = subprocess.run(

@@ -1,0 +1,130 @@
+"""The applications of a lifecycle run: consumer groups and subscribers. A restore does not touch them."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from allsource.client import BINARY, Backoff, Client, Consumer, Context, Event, SqliteTable
+from allsource.typed import EventTypes
+from tests.lifecycle.model import Filter, key_of
+
+TYPES = ("Paid", "Refunded")
+FILTERS = {
+    "payments": Filter("order-", ("Paid",)),
+    "orders": Filter("order-"),
+    "all": Filter(),
+    "logs": Filter("log-"),
+}
+WIDER = {"payments": "orders", "orders": "all", "logs": "all"}
+GROUPS: dict[str, dict[str, Any]] = {
+    "ledger": {"table": True, "poison": "park", "on_deleted": "raise"},
+    "totals": {"table": True, "poison": "stop", "on_deleted": "skip", "batch": 3},
+    "mailer": {"poison": "park", "on_deleted": "raise", "concurrency": 2},
+    "search": {"poison": "stop", "on_deleted": "raise", "notices": True},
+}
+"""The options of each group. The group with notices has a typed handler."""
+SUBSCRIBERS = {"everything": {}, "orders": {"prefix": "order-"}, "order-1": {"stream": "order-1"}}
+
+
+class Member(NamedTuple):
+    """A running consumer."""
+
+    filter: Filter
+    consumer: Consumer
+    task: asyncio.Task[None]
+
+
+class Group:
+    """The workers of one consumer group, and their database."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.options = GROUPS[name]
+        self.has_table = "table" in self.options
+        self.members: list[Member] = []
+        self.failing: set[str] = set()
+        """The streams on whose events the handler raises."""
+        self.done: set[bytes] = set()
+        """The events that it has handled, or need not handle."""
+        self.released: set[bytes] = set()
+        """Further events that the cluster may take for handled, until it has seen the table."""
+        self.reached: dict[bytes, tuple[int, int]] = {}
+        """The places of the events that the table's positions may have passed."""
+        self.is_unaccounted = False
+        """Whether the table may have passed more than that: it was moved, or used with another cluster."""
+        self.database = sqlite3.connect(":memory:")
+        self.database.execute("CREATE TABLE effects (key, partition, position)")
+        self._table = SqliteTable(self.database)
+
+    def start(self, client: Client, wanted: Filter) -> Member:
+        options = {**self.options, "table": self._table if self.has_table else None}
+        handler = self._handle_batch if "batch" in options else self._handle
+        consumer = client.consumer(
+            self.name, prefix=wanted.prefix or None, types=wanted.types, retry=Backoff(1), **options
+        )(self._typed() if "notices" in options else handler)
+        self.members.append(Member(wanted, consumer, asyncio.create_task(consumer.run())))
+        return self.members[-1]
+
+    async def stop(self, *members: Member, abruptly: bool = False) -> None:
+        """Stop these members, by default all. The next member meets again whatever error they raise."""
+        members = members or tuple(self.members)
+        for member in members:
+            self.members.remove(member)
+            member.task.cancel() if abruptly else member.consumer.stop()
+        await asyncio.gather(*[member.task for member in members], return_exceptions=True)
+
+    def effects(self) -> list[tuple[bytes, int, int]]:
+        return self.database.execute("SELECT * FROM effects ORDER BY rowid").fetchall()
+
+    def start_over(self) -> None:
+        """Forget all effects and positions, as the guide describes for rebuilding a projection."""
+        with self.database:
+            self.database.execute("DELETE FROM effects")
+            self.database.execute("DELETE FROM allsource_marks WHERE name = ?", [self.name])
+        self.released |= self.done
+        self.done, self.reached, self.is_unaccounted = set(), {}, False
+
+    async def _handle(self, event: Event, context: Context) -> None:
+        await self._handle_batch([event], context)
+
+    async def _handle_batch(self, events: list[Event], context: Context) -> None:
+        events = [event for event in events if not event.stream.startswith("$")]
+        self.reached |= {key_of(event): (event.partition, event.position) for event in events}
+        if self.failing & {event.stream for event in events}:
+            raise RuntimeError("the handler fails on this stream")
+        if self.has_table:
+            with self.database:
+                rows = [(key_of(event), event.partition, event.position) for event in events]
+                self.database.executemany("INSERT INTO effects VALUES (?, ?, ?)", rows)
+                self._table.advance(context)
+        self.done |= {key_of(event) for event in events}
+
+    def _typed(self) -> Any:
+        types: EventTypes[Any] = EventTypes()
+        for name in TYPES:
+            types.register(name, codec=_Raw())(type(name, (), {}))
+        types.erased(lambda event: None)
+
+        async def handle(recorded: Any, context: Context) -> None:
+            await self._handle(recorded.event, context)
+
+        return types.handler(handle)
+
+
+class _Raw:
+    """A codec whose values are the bytes themselves."""
+
+    encoding = BINARY
+    encode = decode = staticmethod(bytes)
+
+
+@dataclass
+class Subscriber:
+    """A program that stores its cursor, and resumes from it now and then."""
+
+    cursor: str = ""
+    passed: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    """The places of the events that it has read, or was told are deleted."""

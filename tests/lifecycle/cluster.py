@@ -1,0 +1,132 @@
+"""One cluster of a lifecycle run: its config file, its members and its files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import asyncpg
+import yaml
+
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.ports import free_ports
+from allsource.client import Client
+from tests.lifecycle.machines import Machines
+from tests.storage.postgres_server import PostgresServer
+
+PARTITIONS, FOUNDERS = 3, 3
+TIMEOUT_S = 60
+"""The timeout of every request. It is reached only when something is wrong."""
+SECRET = "lifecycle-clients"
+
+
+class Cluster:
+    """Nodes on RocksDB, or in a database of their own on `postgres`."""
+
+    def __init__(self, machines: Machines, directory: Path, postgres: PostgresServer | None) -> None:
+        directory.mkdir()
+        self.directory = directory
+        self.config = directory / "cluster.yaml"
+        self.backups = directory / "backups"
+        self.export = directory / "export.jsonl"
+        self.postgres = postgres
+        self.members: dict[str, dict[str, Any]] = {}
+        self.running: set[str] = set()
+        self._machines = machines
+        self._id = uuid4()
+        self._database = f"lifecycle_{self._id.hex}"
+        self._added = 0
+        for _ in range(FOUNDERS):
+            self.add_member()
+
+    @property
+    def is_complete(self) -> bool:
+        return self.running == self.members.keys()
+
+    def add_member(self) -> str:
+        """Add a node to the config file, and return its id."""
+        self._added += 1
+        node, (port, http_port) = f"n{self._added}", free_ports(2)
+        # An address for each run, so that no other one takes the ports of a node that is down.
+        host = ".".join(map(str, (127, *os.getpid().to_bytes(3))))
+        self.members[node] = {"id": node, "host": host, "port": port, "http_port": http_port}
+        self.members[node]["data_dir"] = str(self.directory / node)
+        self.write_config()
+        return node
+
+    def write_config(self) -> None:
+        dsn = self.postgres and self.postgres.dsn.replace("/postgres?", f"/{self._database}?")
+        settings = {
+            "cluster_name": "lifecycle",
+            "cluster_id": str(self._id),
+            "secret": "lifecycle-nodes",
+            "client_secret": SECRET,
+            "partitions": PARTITIONS,
+            "heartbeat_interval": f"{self._machines.heartbeat_s}s",
+            "suspicion_timeout": "2s",
+            "limits": {"request_timeout": f"{TIMEOUT_S}s"},
+            "storage": {"backend": "postgres", "dsn": dsn} if dsn else {"write_buffer_bytes": "1MiB"},
+            "scavenge": {"deduplication_window": "30m"},
+            "nodes": list(self.members.values()),
+        }
+        self.config.touch(mode=0o600)
+        self.config.write_text(yaml.safe_dump(settings))
+
+    def client(self) -> Client:
+        """A client that does not compress, so that a search of the files finds the events' data."""
+        addresses = [f"{node['host']}:{node['port']}" for node in self.members.values()]
+        return Client(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
+
+    async def found(self) -> None:
+        """Start all nodes for the first time, on empty or restored stores."""
+        if self.postgres:
+            await self._sql(f"CREATE DATABASE {self._database}")
+        await self.start(*self.members)
+
+    async def start(self, *nodes: str) -> None:
+        """Start these nodes, and wait until every member is ready."""
+        for node in nodes:
+            await self._machines.start(self.config, node)
+            self.running.add(node)
+        async with ClusterProcess(self.config, nodes={}) as observer:
+
+            async def are_ready() -> bool:
+                return all([await observer.is_ready(node) for node in self.running])
+
+            await observer.until(are_ready, "the nodes to be ready")
+
+    async def kill(self, *nodes: str) -> None:
+        self.running -= set(nodes)
+        await asyncio.gather(*map(self._machines.kill, nodes))
+
+    async def stored_bytes(self) -> dict[Path, bytes]:
+        """The files of the members' stores, with their checkpoints."""
+        if self.postgres:
+            await self._sql("CHECKPOINT")
+            number = await self._sql(f"SELECT oid FROM pg_database WHERE datname = '{self._database}'")
+            return dict(files_in(self.postgres.directory / "data" / "base" / str(number)))
+        return {path: data for node in self.members for path, data in files_in(self.directory / node)}
+
+    async def remove(self) -> None:
+        """Stop all nodes for good. The backups stay."""
+        await self.kill(*self.running)
+        if self.postgres:
+            await self._sql(f"DROP DATABASE IF EXISTS {self._database} WITH (FORCE)")
+
+    async def _sql(self, statement: str) -> Any:
+        connection = await asyncpg.connect(self.postgres.dsn)
+        try:
+            return await connection.fetchval(statement)
+        finally:
+            await connection.close()
+
+
+def files_in(directory: Path) -> Iterator[tuple[Path, bytes]]:
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError, IsADirectoryError):  # a compaction may have replaced it
+            yield path, path.read_bytes()

@@ -1,0 +1,131 @@
+"""What a cluster must hold, from what it has acknowledged. Pure. A restore returns to an earlier copy."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from allsource.client import Event, RetentionPolicy
+
+DATA_BYTES = 400
+OVERHEAD_BYTES_MAX = 60
+"""The most that an event's id and type add to its size under `max_bytes`."""
+
+
+class Filter(NamedTuple):
+    """The events that a group follows."""
+
+    prefix: str = ""
+    types: tuple[str, ...] = ()
+
+    def matches(self, event: Stored) -> bool:
+        return event.stream.startswith(self.prefix) and (not self.types or event.type in self.types)
+
+
+def key_of(event: Stored | Event) -> bytes:
+    """What identifies an event in every cluster. An id alone does not: a deleted event's can be reused."""
+    return event.id + event.version.to_bytes(4)
+
+
+@dataclass
+class Stored:
+    """An acknowledged event."""
+
+    id: bytes
+    stream: str
+    version: int
+    type: str
+    data: bytes
+    partition: int
+    position: int
+    """0 if the event was deleted before an import brought its stream here."""
+    time_us: int
+    """The true time of its append, whatever the nodes' clocks showed."""
+    step: int
+    """The step that appended it. The order of one step's events is known only within a partition."""
+    erased: bool = False
+    deleted: bool = False
+    expired: bool = False
+    """Whether a policy has allowed its deletion, now or earlier."""
+
+    def __str__(self) -> str:
+        return f"{self.stream} version {self.version}"
+
+    @property
+    def key(self) -> bytes:
+        return key_of(self)
+
+    @property
+    def place(self) -> tuple[int, int]:
+        return self.partition, self.position
+
+
+@dataclass
+class Stream:
+    """A stream that was appended to."""
+
+    version: int = 0
+    state: str = "open"
+    """`deleted` until the next append, or `closed` forever."""
+
+
+@dataclass
+class Model:
+    """The state of one cluster."""
+
+    origin: int = 0
+    """The number of the cluster that began this history."""
+    events: dict[bytes, Stored] = field(default_factory=dict)
+    """By `key_of`, oldest first."""
+    streams: dict[str, Stream] = field(default_factory=dict)
+    appends: dict[bytes, list[bytes]] = field(default_factory=dict)
+    """By its first id, the keys of each append."""
+    policies: dict[str, RetentionPolicy] = field(default_factory=dict)
+    suspended: bool = False
+    """Whether a restore has suspended the policies."""
+    filters: dict[str, Filter] = field(default_factory=dict)
+    """The consumer groups that exist."""
+    done: dict[str, set[bytes]] = field(default_factory=dict)
+    """By group, the events that it has handled, or need not handle."""
+    cursors: set[str] = field(default_factory=set)
+    """The cursors that subscribers got in this history."""
+
+    def live(self, prefix: str = "") -> list[Stored]:
+        return [one for one in self.events.values() if not one.deleted and one.stream.startswith(prefix)]
+
+    def has(self, places: dict[bytes, tuple[int, int]]) -> bool:
+        """Whether this history has all these events at these places, even if they are deleted."""
+        return all(key in self.events and self.events[key].place == at for key, at in places.items())
+
+    def policy_of(self, stream: str) -> RetentionPolicy | None:
+        prefixes = [prefix for prefix in self.policies if stream.startswith(prefix)]
+        return self.policies[max(prefixes, key=len)] if prefixes else None
+
+    def over_limit(
+        self, now_us: int, is_held: Callable[[Stored], bool], *, surely: bool
+    ) -> Iterator[Stored]:
+        """The events that the policies delete, possibly or `surely`: sizes are known only roughly."""
+        held_from: dict[str, int] = {}
+        for event in filter(is_held, self.live()):
+            held_from.setdefault(event.stream, event.version)
+        policies = {stream: self.policy_of(stream) for stream in self.streams}
+
+        def bytes_from(event: Stored) -> int:
+            """The size of this event and the newer ones of its policy."""
+            others = [one for one in self.live() if policies[one.stream] is policies[event.stream]]
+            if surely:
+                return DATA_BYTES * sum(one.step > event.step and not one.erased for one in others)
+            return (DATA_BYTES + OVERHEAD_BYTES_MAX) * sum(one.step >= event.step for one in others)
+
+        for event in self.live():
+            if (policy := policies[event.stream]) is None:
+                continue
+            exceeds = (
+                0 < policy.age_us <= now_us - event.time_us
+                or 0 < (policy.max_count or 0) <= self.streams[event.stream].version - event.version
+                or (0 < policy.size < bytes_from(event) and not (surely and event.erased))
+            )
+            waits = policy.wait_for_groups and event.version >= held_from.get(event.stream, 1 << 62)
+            if exceeds and not waits:
+                yield event

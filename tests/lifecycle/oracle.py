@@ -1,0 +1,229 @@
+"""What must hold after every step. The steps themselves check what their commands print.
+
+A clause raises `Violation` for what must never happen, and `NotYet` for work that must still be done. The
+clauses are repeated until all of them hold at once, so each step begins with nothing in progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from pathlib import Path
+
+from allsource.client import EventsDeleted, HandlerFailed, NotFound, StreamDeleted
+from tests.lifecycle.applications import Group, Member
+from tests.lifecycle.cluster import FOUNDERS
+from tests.lifecycle.model import Stored
+from tests.lifecycle.world import NotYet, Violation, World, require
+
+
+async def check(world: World) -> None:
+    """Wait until all clauses hold."""
+
+    async def all_hold() -> None:
+        await events_are_readable(world)
+        for name in world.model.filters:
+            for clause in GROUP_CLAUSES:
+                await clause(world, world.groups[name])
+        await policies_are_applied(world)
+
+    await world.eventually(all_hold)
+
+
+# -- events
+
+
+async def events_are_readable(world: World) -> None:
+    """Each acknowledged event is readable with its version and data, unless it was deleted or has expired.
+    Notes in the model what retention has deleted."""
+    model = world.model
+    found = await asyncio.gather(*[read(world, stream) for stream in model.streams])
+    note_expired(world)
+    for (name, stream), (state, version, events) in zip(model.streams.items(), found, strict=True):
+        require(state == stream.state, f"{name} is {state}, and should be {stream.state}")
+        require(
+            state != "open" or version == stream.version,
+            f"{name} has version {version}, not {stream.version}",
+        )
+        expected = [one for one in model.live() if one.stream == name]
+        while len(expected) > len(events):
+            oldest = expected.pop(0)
+            require(oldest.expired, f"{oldest} is gone, but was neither deleted nor free to expire")
+            oldest.deleted = True
+            world.seen["event expired"] += 1
+        got = [(one.id, one.version, one.type, one.data, one.erased) for one in events]
+        wanted = [(e.id, e.version, e.type, b"" if e.erased else e.data, e.erased) for e in expected]
+        versions = [[one[1] for one in side] for side in (got, wanted)]
+        require(
+            got == wanted,
+            f"{name} differs: it has the versions {versions[0]}, and should have {versions[1]}",
+        )
+
+
+async def read(world: World, stream: str) -> tuple[str, int, list]:
+    """The state, the version and the events of a stream."""
+    try:
+        page = await world.client.read_stream(stream, limit=1000)
+    except StreamDeleted:
+        return "closed", 0, []
+    except NotFound:
+        return "deleted", 0, []
+    return "open", page.current_version, page.events
+
+
+def may_expire(world: World) -> list[Stored]:
+    """The events that the policies may delete now: none that a group still owes, parked or not."""
+
+    def is_owed(event: Stored) -> bool:
+        groups = [world.groups[name] for name, one in world.model.filters.items() if one.matches(event)]
+        return any(event.key not in group.done and event.key not in group.released for group in groups)
+
+    return list(world.model.over_limit(world.machines.clocks.now_us(), is_owed, surely=False))
+
+
+async def must_expire(world: World) -> list[Stored]:
+    """The events that the policies must delete now. A group that is not idle may hold back any event."""
+    model, now_us = world.model, world.machines.clocks.now_us()
+    is_busy = False
+    for name in model.filters:
+        is_busy |= not at_work(world, name) or bool(await world.client.group(name).parked())
+    events = model.over_limit(now_us, lambda event: is_busy, surely=True)
+    sees_all = len(world.cluster.members) == FOUNDERS  # `max_bytes` counts a node's own partitions
+    return [event for event in events if sees_all or not model.policy_of(event.stream).size]
+
+
+def note_expired(world: World) -> None:
+    for event in () if world.model.suspended else may_expire(world):
+        event.expired = True
+
+
+async def policies_are_applied(world: World) -> None:
+    """The policies delete what exceeds their limits."""
+    note_expired(world)
+    for event in () if world.model.suspended or not world.model.policies else await must_expire(world):
+        raise NotYet(f"{event} has expired, and is still stored")
+
+
+def no_file_holds_removed_data(world: World, files: Mapping[Path, bytes], removed: list[Stored]) -> None:
+    """The files hold nothing of these events. They do hold the others, so the search works."""
+
+    def holders(event: Stored) -> list[Path]:
+        return [path for path, content in files.items() if event.data[:16] in content]
+
+    kept = [event for event in world.model.live() if not event.erased]
+    for event in [event for event in removed if all(event.data != one.data for one in kept)]:
+        require(not holders(event), f"{event} was removed, and is still in {holders(event)[:1]}")
+    require(
+        all(one.expired for one in kept) or any(map(holders, kept)),
+        "the search finds no live event",
+    )
+    world.seen["removed event searched for"] += len(removed)
+
+
+# -- consumer groups
+
+
+def at_work(world: World, name: str) -> list[Member]:
+    """The members that have the group's filter. Members with a narrower one only wait."""
+    return [one for one in world.groups[name].members if one.filter == world.model.filters.get(name)]
+
+
+async def errors_are_true(world: World, group: Group) -> None:
+    """A member stops only for a true reason. Its owner then does what the guide says."""
+    for member in [member for member in group.members if member.task.done()]:
+        await group.stop(member)
+        error = member.task.exception()
+        if isinstance(error, EventsDeleted):
+            await events_are_readable(world)
+            partition, last = error.details["partition"], error.details["last"]
+            group.done |= {
+                e.key
+                for e in world.model.events.values()
+                if e.deleted and e.partition == partition and e.position <= last
+            }
+            group.is_unaccounted = True
+            world.seen["group told of deleted events"] += 1
+            await world.client.group(group.name).skip(partition, last)
+        elif isinstance(error, HandlerFailed) and error.details.get("reason") == "history_changed":
+            is_valid = world.model.has(group.reached) and not group.is_unaccounted
+            require(not is_valid, f"{group.name} is accused of another history: {error}")
+            world.seen["table rebuilt"] += 1
+            others = list(group.members)
+            await group.stop()
+            group.start_over()
+            for other in others:
+                group.start(world.client, other.filter)
+        elif isinstance(error, HandlerFailed) and error.details.get("stream") in group.failing:
+            world.seen["group stopped by its handler"] += 1
+            continue
+        else:
+            raise Violation(f"a member of {group.name} ends with {error!r}") from error
+        group.start(world.client, member.filter)
+        raise NotYet(f"{group.name} keeps stopping with {error!r}")
+
+
+async def effects_happen_once(world: World, group: Group) -> None:
+    """A table has each effect once, and a group does not work on top of events that the cluster lacks."""
+    effects, events = group.effects(), world.model.events
+    for key, count in Counter(key for key, _, _ in effects).items():
+        require(count == 1, f"{group.name} has applied {events.get(key)} {count} times")
+    is_true = world.model.has({key: tuple(place) for key, *place in effects})
+    require(
+        is_true or not at_work(world, group.name),
+        f"{group.name} runs on a table of another history",
+        NotYet,
+    )
+
+
+async def events_are_handled(world: World, group: Group) -> None:
+    """A group with members handles or parks each matching event, or reports that it was deleted."""
+    wanted, events = world.model.filters[group.name], world.model.events.values()
+    skips = group.options["on_deleted"] == "skip"
+    group.done |= {
+        e.key for e in events if not wanted.matches(e) or not e.position or (e.deleted and skips)
+    }
+    if not at_work(world, group.name):
+        return
+    parked = {(one.partition, one.position) for one in await world.client.group(group.name).parked()}
+    group.reached |= {event.key: event.place for event in events if event.place in parked}
+    for event in events:
+        is_accounted = event.key in group.done or event.place in parked
+        require(is_accounted, f"{group.name} has not handled {event}, and reports no error", NotYet)
+    group.released = set()
+
+
+async def status_is_true(world: World, group: Group) -> None:
+    """The status says whether members work, and the lag counts the events that the group can still get."""
+    state, wanted = await world.client.group(group.name).state(), world.model.filters[group.name]
+    members = at_work(world, group.name)
+    held = sorted(partition for member in members for partition in member.consumer.partitions)
+    require(
+        (state.status == "stopped") != bool(members),
+        f"{group.name} is {state.status}, with {len(members)} members",
+        NotYet,
+    )
+    require(
+        not members or held == [*range(len(state.partitions))],
+        f"{group.name} holds only the partitions {held}",
+        NotYet,
+    )
+    for one in state.partitions:
+        left = [
+            e
+            for e in world.model.live()
+            if wanted.matches(e) and e.partition == one.partition and e.position > one.position
+        ]
+        require(
+            one.lag == len(left),
+            f"{group.name} has a lag of {one.lag} in partition {one.partition}, not {len(left)}",
+            NotYet,
+        )
+        require(
+            not (members and left),
+            f"{group.name} stalls in partition {one.partition}, without an error",
+            NotYet,
+        )
+
+
+GROUP_CLAUSES = (errors_are_true, effects_happen_once, events_are_handled, status_is_true)

@@ -1,0 +1,130 @@
+"""Draws the steps of a seed, and runs them with the oracle after each."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shutil
+import tempfile
+import traceback
+from ast import literal_eval
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from itertools import chain
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+from allsource.storage.concurrency.event_loop import new_event_loop
+from tests.lifecycle import oracle
+from tests.lifecycle.machines import Clocks, InProcess, Processes
+from tests.lifecycle.steps import STEPS, NotApplicable
+from tests.lifecycle.world import Violation, World
+from tests.storage.postgres_server import PostgresServer
+
+LENGTH = 40
+OPENING = ("append_everywhere", "start_member", "start_member")
+PATIENCE = 600
+STEP_TIMEOUT_S = 180
+
+
+class Call(NamedTuple):
+    """A step with its arguments. As text: `append('order-1', 2)`."""
+
+    name: str
+    arguments: tuple[Any, ...]
+
+    def __str__(self) -> str:
+        return f"{self.name}({', '.join(map(repr, self.arguments))})"
+
+
+def parse(text: str) -> list[Call]:
+    """Read calls that are separated by semicolons."""
+    calls = (call.strip().partition("(") for call in text.split(";"))
+    return [Call(name, tuple(literal_eval(f"[{rest[:-1]}]"))) for name, _, rest in calls]
+
+
+def draw(seed: int) -> Iterator[Call]:
+    """Endless steps. Each seed favours some steps and values, so that they meet each other more often."""
+    random = Random(seed)
+    weights = [step.weight * random.choice((0.3, 1, 1, 3)) for step in STEPS.values()]
+    favoured: dict[Any, float] = {}
+    for name in chain(OPENING, iter(lambda: random.choices(list(STEPS), weights)[0], None)):
+        arguments = []
+        for values in STEPS[name].arguments.values():
+            shares = [favoured.setdefault(repr(value), random.choice((1, 1, 5))) for value in values]
+            arguments += random.choices(values, shares)
+        yield Call(name, tuple(arguments))
+
+
+class Outcome(NamedTuple):
+    seed: int
+    calls: list[Call]
+    """The steps that applied, up to the one that failed."""
+    seen: Counter[str]
+    failure: str
+    """Empty if everything held."""
+    directory: Path
+    """The logs and stores, which are kept after a failure."""
+
+    def report(self, command: str = "scripts/lifecycle") -> str:
+        steps = "".join(f"{number:4} {call}\n" for number, call in enumerate(self.calls, 1))
+        return (
+            f"seed {self.seed} FAILED: {self.failure}\n{steps}logs and stores: {self.directory}\n"
+            f'replay: {command} --seed {self.seed} --steps "{"; ".join(map(str, self.calls))}"'
+        )
+
+
+def run(
+    seed: int,
+    calls: Iterable[Call] | None = None,
+    *,
+    length: int = LENGTH,
+    backend: str = "rocksdb",
+    processes: bool = False,
+    patience: int = PATIENCE,
+) -> Outcome:
+    """Run these steps, or else the first `length` of the seed that apply."""
+    directory, done, failure = Path(tempfile.mkdtemp(prefix="allsource-lifecycle-")), [], ""
+
+    async def take_steps(world: World) -> None:
+        try:
+            await world.enter(world.new_cluster())
+            for call in draw(seed) if calls is None else calls:
+                if calls is None and len(done) == length:
+                    break
+                done.append(call)
+                world.step = len(done)
+                async with asyncio.timeout(STEP_TIMEOUT_S):
+                    try:
+                        await STEPS[call.name].run(world, *call.arguments)
+                    except NotApplicable:
+                        done.pop()
+                        continue
+                    await oracle.check(world)
+                if not world.wrong_clock:
+                    world.moments.append(world.moment())
+        finally:
+            await world.leave()
+
+    with ExitStack() as stack:
+        log, handler = logging.getLogger("allsource"), logging.FileHandler(directory / "applications.log")
+        log.addHandler(handler)
+        stack.callback(handler.close)
+        stack.callback(log.removeHandler, handler)
+        machines = (Processes if processes else InProcess)(Clocks(directory / "clocks"), stack)
+        postgres = stack.enter_context(PostgresServer()) if backend == "postgres" else None
+        world = World(machines, directory, postgres, seed, patience)
+        for group in world.groups.values():
+            stack.callback(group.database.close)
+        try:
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                runner.run(take_steps(world))
+        except Violation as violation:
+            failure = str(violation)
+        except Exception as error:
+            failure = "".join(traceback.format_exception(error))
+    if not failure:
+        shutil.rmtree(directory)
+    return Outcome(seed, done, +world.seen, failure, directory)

@@ -1,0 +1,616 @@
+"""The steps of a lifecycle run: what applications and operators do, and what happens to them.
+
+A step acts through the client or a command, checks what that reports, and updates the model. `@step` gives
+its weight and the values of its arguments. A step that does not apply calls `only_if` before it acts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from copy import deepcopy
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from allsource.client import (
+    BINARY,
+    AppendResult,
+    EventIdConflict,
+    HistoryChanged,
+    InvalidRequest,
+    NewEvent,
+    RetentionPolicy,
+    StreamDeleted,
+)
+from allsource.storage.model.times import rfc3339
+from tests.lifecycle import oracle
+from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
+from tests.lifecycle.cluster import FOUNDERS, TIMEOUT_S, Cluster, files_in
+from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
+from tests.lifecycle.world import Backup, NotYet, World, require
+
+STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
+PREFIXES = ("", "order-", "order-eu-", "log-")
+LIMITS = {"age": ("max_age", "90m"), "count": ("max_count", 2), "bytes": ("max_bytes", 5 * DATA_BYTES)}
+HOUR_S, DAY_S = 3600, 86_400
+YES_NO, SELDOM = (True, False), (True, False, False, False)
+
+
+class Step(NamedTuple):
+    run: Callable[..., Awaitable[None]]
+    weight: int
+    arguments: dict[str, Sequence[Any]]
+
+
+STEPS: dict[str, Step] = {}
+
+
+def step(weight: int, **arguments: Sequence[Any]) -> Callable[[Any], Any]:
+    def register(run: Any) -> Any:
+        STEPS[run.__name__] = Step(run, weight, arguments)
+        return run
+
+    return register
+
+
+class NotApplicable(Exception):
+    """The step has changed nothing."""
+
+
+def only_if(condition: object) -> None:
+    if not condition:
+        raise NotApplicable
+
+
+def number_before(words: str, text: str) -> int:
+    """The count that a command printed before these words; 0 if it printed none."""
+    found = re.search(rf"([\d,]+) (?:{words})", text)
+    return int(found[1].replace(",", "")) if found else 0
+
+
+def is_count_of(events: Sequence[Stored], count: int) -> bool:
+    """Whether this is the number of the events, of which retention may just have deleted some."""
+    return sum(not event.expired for event in events) <= count <= len(events)
+
+
+# -- writing
+
+
+def new_event(world: World, event_type: str, event_id: bytes) -> NewEvent:
+    return NewEvent(event_type, world.random.randbytes(DATA_BYTES), encoding=BINARY, id=event_id)
+
+
+def note_stored(world: World, stream: str, events: list[NewEvent], result: AppendResult) -> None:
+    """Add an acknowledged append to the model."""
+    model, now_us = world.model, world.machines.clocks.now_us()
+    first = model.streams.get(stream, Stream()).version + 1
+    require(result.streams[0].first_version == first, f"{stream} should continue at {first}: {result}")
+    stored = []
+    for n, one in enumerate(events):
+        place = result.partition, result.first_position + n
+        stored.append(Stored(one.id, stream, first + n, one.type, one.data, *place, now_us, world.step))
+    model.events |= {event.key: event for event in stored}
+    model.streams[stream] = Stream(stored[-1].version)
+    model.appends[events[0].id] = [event.key for event in stored]
+
+
+@step(20, stream=STREAMS, count=(1, 2, 3, 4))
+async def append(world: World, stream: str, count: int) -> None:
+    known = world.model.streams.get(stream, Stream())
+    events = [new_event(world, TYPES[n % 2], world.random.randbytes(16)) for n in range(count)]
+    try:
+        expected = "no_stream" if known.state == "deleted" else known.version
+        note_stored(world, stream, events, await world.client.append(stream, events, expected))
+    except StreamDeleted:
+        require(known.state == "closed", f"{stream} rejects appends, but was not deleted forever")
+
+
+@step(3)
+async def append_everywhere(world: World) -> None:
+    await asyncio.gather(*[append(world, stream, 2) for stream in STREAMS])
+
+
+@step(4, which=range(8), altered=YES_NO)
+async def retry_append(world: World, which: int, altered: bool) -> None:
+    """Repeat an earlier append, or reuse its ids for other events. Only the former is a duplicate."""
+    appends = [[world.model.events[key] for key in keys] for keys in world.model.appends.values()]
+    appends = [one for one in appends if one[0].deleted or any(e.erased for e in one)] or appends
+    only_if(appends)
+    original = appends[which % len(appends)]
+    first, events = original[0], [NewEvent(e.type, e.data, encoding=BINARY, id=e.id) for e in original]
+    only_if(world.model.streams[first.stream].state != "closed")
+    if altered:
+        events = [new_event(world, TYPES[event.type == TYPES[0]], event.id) for event in original]
+    try:
+        result = await world.client.append(first.stream, events)
+    except EventIdConflict:
+        require(altered, f"a true retry of {first} is a conflict")
+        return
+    if result.streams[0].first_version == first.version:
+        require(result.duplicate and not altered, f"other events with the id of {first} count as stored")
+    else:
+        require(original[-1].deleted, f"the id of {first} is stored twice")
+        world.seen["id of a deleted event reused"] += 1
+        note_stored(world, first.stream, events, result)
+
+
+# -- deleting
+
+
+async def remove(world: World, events: list[Stored], *words: object) -> None:
+    """Run a command that deletes or erases these events, and check its preview and its result."""
+    for flag in ("--dry-run", "--yes"):
+        count = (await world.json(*words, flag))["events"]
+        require(is_count_of(events, count), f"`{words[0]} {flag}` counts {count} events, not {len(events)}")
+
+
+@step(3, stream=STREAMS, keep=(0, 1, 2))
+async def truncate(world: World, stream: str, keep: int) -> None:
+    events = world.model.live(stream)[: -keep or None]
+    only_if(events)
+    await remove(world, events, "truncate", stream, "--before", events[-1].version + 1)
+    for event in events:
+        event.deleted = True
+
+
+@step(2, stream=STREAMS, forever=SELDOM)
+async def delete(world: World, stream: str, forever: bool) -> None:
+    events = world.model.live(stream)
+    only_if(events and not (forever and stream in SUBSCRIBERS))
+    await remove(world, events, "delete", stream, *["--forever"] * forever)
+    world.model.streams[stream].state = "closed" if forever else "deleted"
+    for event in events:
+        event.deleted = True
+
+
+@step(3, stream=STREAMS, which=range(3))
+async def erase(world: World, stream: str, which: int) -> None:
+    events = [event for event in world.model.live(stream) if not event.erased]
+    only_if(events)
+    event = events[which % len(events)]
+    await remove(world, [event], "erase", stream, "--version", event.version)
+    event.erased = True
+
+
+# -- retention
+
+
+async def change_policies(world: World, policies: dict[str, RetentionPolicy], *words: object) -> None:
+    """Run a `retention` command that leads to these policies, and check its preview."""
+    model = world.model
+    pending = {event.key for event in model.live() if event.expired}
+    model.policies = policies
+    least = len({event.key for event in await oracle.must_expire(world)} - pending)
+    most = len({event.key for event in oracle.may_expire(world)} | pending)
+    shown = number_before("events? of", (await world.run("retention", *words, "--yes")).stdout)
+    require(
+        model.suspended or least <= shown <= most,
+        f"the preview shows {shown} events, not {least} to {most}",
+    )
+    world.seen["preview with events"] += shown > 0
+
+
+@step(4, prefix=PREFIXES, limit=tuple(LIMITS), ignore_groups=SELDOM)
+async def set_policy(world: World, prefix: str, limit: str, ignore_groups: bool) -> None:
+    name, value = LIMITS[limit]
+    policy = RetentionPolicy(prefix, **{name: value}, wait_for_groups=not ignore_groups)
+    options = f"--{name.replace('_', '-')}", value, *["--ignore-groups"] * ignore_groups
+    await change_policies(world, world.model.policies | {prefix: policy}, "set", prefix, *options)
+
+
+@step(2, which=range(4))
+async def remove_policy(world: World, which: int) -> None:
+    policies = dict(world.model.policies)
+    only_if(policies)
+    removed = policies.pop(sorted(policies)[which % len(policies)])
+    await change_policies(world, policies, "remove", removed.prefix)
+
+
+@step(6)
+async def resume_policies(world: World) -> None:
+    only_if(world.model.suspended)
+    world.model.suspended = False
+    await change_policies(world, world.model.policies, "resume")
+
+
+@step(4)
+async def scavenge(world: World) -> None:
+    """`scavenge --wait` succeeds only if no file holds removed data, and otherwise names the obstacle."""
+    removed = [event for event in world.model.events.values() if event.deleted or event.erased]
+    report = json.loads((await world.run("scavenge", "--wait", "--json", may_fail=True)).stdout)
+    if not world.cluster.is_complete:
+        require(not report["ok"], "`scavenge --wait` succeeds while a node is down")
+        return
+    if not report["ok"]:
+        for name in {one["name"] for node in report["nodes"] for one in node.get("checkpoints", ())}:
+            world.seen["checkpoint named by scavenge"] += 1
+            await world.run("checkpoint", name, "--remove", may_fail=True)  # a newer node lacks it
+        await world.run("scavenge", "--wait")
+    oracle.no_file_holds_removed_data(world, await world.cluster.stored_bytes(), removed)
+
+
+@step(1)
+async def checkpoint(world: World) -> None:
+    only_if(world.cluster.is_complete and not world.cluster.postgres)
+    await world.run("checkpoint", f"step-{world.step}")
+
+
+# -- consumer groups
+
+
+def existing(world: World, name: str) -> Group:
+    only_if(name in world.model.filters)
+    return world.groups[name]
+
+
+async def join(world: World, group: Group, wanted: Filter) -> None:
+    """Start a member that has the group's filter, or brings a new one."""
+    member = group.start(world.client, wanted)
+
+    async def has_begun() -> None:
+        require(
+            member.task.done() or member.consumer.partitions, f"{group.name} gives a member no work", NotYet
+        )
+
+    if wanted != world.model.filters.get(group.name):
+        await world.eventually(has_begun)
+    world.model.filters[group.name] = wanted
+
+
+@step(8, name=tuple(GROUPS), filter=tuple(FILTERS))
+async def start_member(world: World, name: str, filter: str) -> None:
+    """`filter` is that of a new group."""
+    only_if(len(world.groups[name].members) < 2)
+    await join(world, world.groups[name], world.model.filters.get(name, FILTERS[filter]))
+
+
+@step(3, name=tuple(GROUPS), abruptly=SELDOM)
+async def stop_member(world: World, name: str, abruptly: bool) -> None:
+    group = world.groups[name]
+    only_if(group.members)
+    await group.stop(group.members[0], abruptly=abruptly)
+
+
+@step(4, name=tuple(GROUPS))
+async def widen_filter(world: World, name: str) -> None:
+    """A rolling deploy: the old members keep running beside one with a wider filter."""
+    group = existing(world, name)
+    wider = [FILTERS[WIDER[key]] for key in WIDER if FILTERS[key] == world.model.filters[name]]
+    only_if(wider)
+    world.seen["members with different filters"] += bool(group.members)
+    await join(world, group, wider[0])
+    await append_everywhere(world)
+
+
+@step(2, name=tuple(GROUPS), filter=("payments", "orders", "logs"))
+async def replace_filter(world: World, name: str, filter: str) -> None:
+    """A member whose filter conflicts gets an error. The filter changes once the others have stopped."""
+    group, wanted = existing(world, name), FILTERS[filter]
+    old = world.model.filters[name]
+    only_if(wanted != old)
+    if oracle.at_work(world, name) and old.prefix and old.prefix != wanted.prefix:
+        member = group.start(world.client, wanted)
+
+        async def has_ended() -> None:
+            require(member.task.done(), f"{name} accepts a member whose filter conflicts", NotYet)
+
+        await world.eventually(has_ended)
+        require(isinstance(member.task.exception(), InvalidRequest), f"{name}: {member.task.exception()!r}")
+        world.seen["conflicting filter rejected"] += 1
+    await group.stop()
+    await world.client.group(name).reset_filter()
+    await join(world, group, wanted)
+
+
+@step(6, name=tuple(GROUPS), stream=STREAMS)
+async def break_handler(world: World, name: str, stream: str) -> None:
+    existing(world, name).failing.add(stream)
+    await append(world, stream, 2)
+
+
+@step(6, name=tuple(GROUPS), fixed=(True, True, False))
+async def replay(world: World, name: str, fixed: bool) -> None:
+    """Replay the parked events, usually after the handler was fixed."""
+    group, handle = existing(world, name), world.client.group(name)
+    parked = await handle.parked()
+    only_if(parked or group.failing)
+    if fixed:
+        group.failing.clear()
+    shown = number_before("parked event", (await world.run("groups", "replay", name)).stdout)
+    require(shown == len(parked), f"`groups replay` counts {shown} events, not {len(parked)}")
+    world.seen["parked event replayed"] += len(parked) * fixed
+
+    async def is_replayed() -> None:
+        await oracle.errors_are_true(world, group)
+        left = [one for one in await handle.parked() if one.stream not in group.failing]
+        require(not left, f"{name} does not replay {left[:1]}", NotYet)
+
+    if oracle.at_work(world, name):
+        await world.eventually(is_replayed)
+
+
+@step(2, name=tuple(GROUPS), to=("start", "start", "end"))
+async def reset_group(world: World, name: str, to: str) -> None:
+    group = existing(world, name)
+    only_if(oracle.at_work(world, name) or not group.has_table)
+    if to == "end":
+        parked = {(one.partition, one.position) for one in await world.client.group(name).parked()}
+        group.done |= {event.key for event in world.model.events.values() if event.place not in parked}
+        group.is_unaccounted = True
+    elif not group.has_table:
+        group.done = set()
+    output = await world.run("groups", "reset", name, "--to", to, "--yes", may_fail=True)
+    require(bool(output.status) == (group.has_table and to == "start"), f"`groups reset`: {output.text}")
+
+
+@step(1, name=tuple(GROUPS))
+async def delete_group(world: World, name: str) -> None:
+    group = existing(world, name)
+    await group.stop()
+    await world.run("groups", "delete", name, "--yes")
+    del world.model.filters[name]
+    group.start_over()
+
+
+# -- subscriptions
+
+
+@step(6, name=tuple(SUBSCRIBERS))
+async def subscribe(world: World, name: str) -> None:
+    """Resume from the stored cursor, and read up to the end."""
+    model, subscriber, selection = world.model, world.subscribers[name], SUBSCRIBERS[name]
+    selected = Filter(selection.get("prefix", selection.get("stream", "")))
+    expected = [
+        e
+        for e in model.events.values()
+        if selected.matches(e) and e.position and e.key not in subscriber.passed
+    ]
+    is_continued, got = model.has(subscriber.passed), []
+    try:
+        async with (
+            asyncio.timeout(TIMEOUT_S),
+            world.client.subscribe(**selection, after=subscriber.cursor) as events,
+        ):
+            async for batch in events.batches():
+                got += [key_of(event) for event in batch.events if not event.stream.startswith("$")]
+                if batch.caught_up:
+                    break
+    except HistoryChanged as error:
+        require(subscriber.cursor not in model.cursors, f"the valid cursor of {name} is rejected: {error}")
+        world.seen["cursor of another history"] += 1
+        world.subscribers[name] = Subscriber()
+        return
+    require(
+        is_continued, f"the cursor of {name} has passed events that this cluster lacks, and is accepted"
+    )
+    missed = [event for event in expected if event.key not in got]
+    require(
+        sorted(got) == sorted(e.key for e in expected if e.key in got and not e.deleted),
+        f"{name} gets a deleted or repeated event",
+    )
+    for event in missed:
+        require(event.deleted or event.expired, f"the subscriber {name} has skipped {event}")
+    require(
+        events.deleted >= len(missed),
+        f"{name} is told of {events.deleted} deleted events, not {len(missed)}",
+    )
+    world.seen["subscriber told of deleted events"] += bool(missed)
+    subscriber.passed |= {event.key: event.place for event in expected}
+    subscriber.cursor = events.cursor
+    model.cursors.add(events.cursor)
+
+
+# -- backup and restore
+
+
+@step(5, full=SELDOM)
+async def backup(world: World, full: bool) -> None:
+    only_if(world.model.events)
+    moment, directory = world.moment(), world.cluster.backups
+    taken = await world.json("backup", "create", directory, *["--full"] * full)
+    earlier = [one for one in world.moments if any(event.position for event in one.model.events.values())]
+    world.backups.append(Backup(taken["id"], directory, moment, earlier))
+
+
+@step(1, keep=(1, 2))
+async def prune(world: World, keep: int) -> None:
+    directory = world.cluster.backups
+    old = [one for one in world.backups if one.directory == directory][:-keep]
+    only_if(old)
+    for flag in ("--dry-run", "--yes"):
+        shown = await world.json("backup", "prune", directory, "--keep", keep, flag, connects=False)
+        require(
+            shown["backups"] == [one.id for one in old], f"`backup prune {flag}` names {shown['backups']}"
+        )
+    world.backups = [one for one in world.backups if one not in old]
+
+
+@step(1)
+async def purge_backups(world: World) -> None:
+    """The manual's way to remove deleted data from the backups."""
+    only_if(world.cluster.is_complete and world.cluster.backups.exists())
+    removed = [event for event in world.model.events.values() if event.deleted or event.erased]
+    await scavenge(world)
+    await backup(world, full=True)
+    await prune(world, keep=1)
+    oracle.no_file_holds_removed_data(world, dict(files_in(world.cluster.backups)), removed)
+
+
+async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[str, list[Filter]]:
+    """Abandon the current cluster for another. Returns the filters of the members that were running."""
+    running = {name: [member.filter for member in oracle.at_work(world, name)] for name in world.groups}
+    await asyncio.gather(*[group.stop() for group in world.groups.values()])
+    await world.client.close()
+    await world.cluster.remove()
+    for name, group in world.groups.items():
+        group.released = set(model.done.get(name, ()))
+        group.done = group.done if group.has_table else set(group.released)
+        group.is_unaccounted |= model.origin != world.model.origin
+    if world.wrong_clock:
+        await fix_clock(world)
+    world.model = model
+    await world.enter(cluster)
+    return running
+
+
+async def restart_members(world: World, running: dict[str, list[Filter]]) -> None:
+    await oracle.events_are_readable(world)
+    for event in world.model.live():
+        event.expired = False  # no policy is in force here
+    for name, filters in running.items():
+        for wanted in filters:
+            await join(world, world.groups[name], world.model.filters.get(name, wanted))
+
+
+@step(4, back=(0, 0, 1, 2), until=(0, 0, 1, 3, 6), undelete=SELDOM)
+async def restore(world: World, back: int, until: int, undelete: bool) -> None:
+    """Restore the backup that is `back` from the newest, or the time `until` steps before it."""
+    only_if(world.backups)
+    chosen = world.backups[max(0, len(world.backups) - 1 - back)]
+    moment, point = chosen.moment, ("--backup", chosen.id)
+    if until and chosen.earlier:
+        moment = chosen.earlier[max(0, len(chosen.earlier) - 1 - until)]
+        point = "--until", rfc3339(moment.time_us)
+    model, cluster = deepcopy(moment.model), world.new_cluster(on_rocksdb=True)
+    words = "restore", chosen.directory, "--into", cluster.config, *point, "--json"
+    output = await world.run(*words, *["--undelete"] * undelete, may_fail=not undelete, connects=False)
+    if output.status:
+        require("--undelete" in output.text, f"`restore` fails: {output.text}")
+        output, undelete = await world.run(*words, "--undelete", connects=False), True
+    missing = {one["stream"]: one for one in json.loads(output.stdout).get("missing", ())}
+    newest = [one for one in world.backups if one.directory == chosen.directory][-1].moment.model
+    for event in model.live():
+        later, named = newest.events[event.key], missing.get(event.stream, {})
+        event.deleted = event.version <= (named.get("deleted") or (0, 0))[1]
+        is_erased = any(first <= event.version <= last for first, last in named.get("erased", ()))
+        was_removed = later.deleted or later.erased != event.erased
+        if event.deleted or is_erased > event.erased:
+            require(was_removed or later.expired, f"`restore` leaves out {event}, which nobody removed")
+            world.seen["restore names a missing event"] += 1
+        elif was_removed:
+            require(undelete or event.expired, f"`restore` undoes the removal of {event} unasked")
+            world.seen["restore undeletes an event"] += 1
+        event.erased |= is_erased
+    world.seen[f"restore {point[0]}"] += 1
+    world.seen["restore that loses events"] += not model.has({e.key: e.place for e in world.model.live()})
+    model.suspended = bool(model.policies)
+    running = await change_cluster(world, model, cluster)
+    for stream in missing:  # scavenging may have left no trace of its version at that time
+        state, version, _ = await oracle.read(world, stream)
+        if state == "open" and version > model.streams.get(stream, Stream()).version:
+            model.streams[stream] = Stream(version)
+    await restart_members(world, running)
+
+
+# -- export and import
+
+
+def exported(world: World) -> set[bytes]:
+    """The ids of the events in the cluster's export."""
+    file = world.cluster.export
+    lines = map(json.loads, file.read_text().splitlines() if file.exists() else ())
+    return {UUID(line["id"]).bytes + line["version"].to_bytes(4) for line in lines if "data" in line}
+
+
+@step(3)
+async def export(world: World) -> None:
+    """Export the cluster, or add what is new to its export."""
+    before = exported(world)
+    new = [event for event in world.model.live() if event.key not in before]
+    shown = number_before("events?", (await world.run("export", world.cluster.export)).text)
+    require(is_count_of(new, shown), f"`export` counts {shown} events, not {len(new)}")
+    require(len(exported(world) - before) == shown, f"`export` counts {shown} events, and writes others")
+
+
+@step(2, again=YES_NO)
+async def import_again(world: World, again: bool) -> None:
+    """Import the cluster's own export. That changes nothing, and deleted events do not count as present."""
+    cluster, in_file = world.cluster, exported(world)
+    only_if(in_file)
+    present = [event for event in world.model.live() if event.key in in_file]
+    text = (await world.run("import", cluster.export, *["--again"] * again)).text
+    shown = number_before("(?:was|were) there already", text)
+    require(number_before("events? imported", text) == 0, f"`import` stores events again: {text}")
+    require(is_count_of(present, shown), f"`import` finds {shown} events present, not {len(present)}")
+    world.seen["import over deleted events"] += len(present) < len(in_file)
+
+
+@step(1)
+async def migrate(world: World) -> None:
+    """Move to a new cluster by export and import. Streams keep their versions and deletions."""
+    only_if(world.model.events)
+    await export(world)
+    file, old = world.cluster.export, deepcopy(world.model)
+    model = Model(len(world.clusters), old.events, old.streams)
+    running = await change_cluster(world, model, world.new_cluster())
+    await world.run("import", file)
+    found = {key_of(event): event.position async for event in world.client.scan()}
+    for event in model.events.values():
+        event.position, event.time_us, event.step = (
+            found.get(event.key, 0),
+            world.machines.clocks.now_us(),
+            world.step,
+        )
+    world.seen["migration with deletions"] += any(event.deleted for event in model.events.values())
+    await restart_members(world, running)
+
+
+# -- nodes and clocks
+
+
+@step(2, which=range(4))
+async def kill_node(world: World, which: int) -> None:
+    """Kill a node during appends. It stays down until `restart_node`."""
+    cluster = world.cluster
+    only_if(cluster.is_complete)
+    await asyncio.gather(
+        append_everywhere(world), cluster.kill(sorted(cluster.members)[which % len(cluster.members)])
+    )
+
+
+@step(8)
+async def restart_node(world: World) -> None:
+    only_if(not world.cluster.is_complete)
+    await world.cluster.start(*world.cluster.members.keys() - world.cluster.running)
+
+
+@step(2, which=range(4))
+async def move_partitions(world: World, which: int) -> None:
+    """Add a fourth node, or remove one of four."""
+    cluster = world.cluster
+    only_if(cluster.is_complete)
+    if len(cluster.members) == FOUNDERS:
+        await cluster.start(cluster.add_member())
+    else:
+        del cluster.members[sorted(cluster.members)[which]]
+        cluster.write_config()
+    await world.run("cluster", "apply", cluster.config, "--yes", connects=False)
+    await cluster.kill(*cluster.running - cluster.members.keys())
+    members = {node["id"] for node in (await world.client.cluster())["nodes"]}
+    require(members == cluster.members.keys(), f"`cluster apply` is done, but the members are {members}")
+
+
+@step(3)
+async def pass_time(world: World) -> None:
+    """An hour passes on all clocks."""
+    only_if(world.cluster.is_complete and not world.wrong_clock)
+    world.machines.clocks.advance(HOUR_S)
+    await world.heartbeats(3)
+
+
+@step(1, which=range(4), error_s=(-DAY_S, DAY_S))
+async def break_clock(world: World, which: int, error_s: int) -> None:
+    only_if(not world.wrong_clock)
+    world.wrong_clock = sorted(world.cluster.members)[which % len(world.cluster.members)]
+    world.machines.clocks.set_error(world.wrong_clock, error_s)
+    await world.heartbeats(3)
+
+
+@step(2)
+async def fix_clock(world: World) -> None:
+    only_if(world.wrong_clock)
+    world.machines.clocks.set_error(world.wrong_clock, 0)
+    world.wrong_clock = ""
+    await world.heartbeats(3)
