@@ -35,7 +35,7 @@ export function controlsOf(id, onChange) {
   /** Skip to a position. By default the dialog proposes one position of the partition with the highest lag. */
   function skip(partition, position) {
     const { partitions } = group;
-    const lagging = partitions.filter((one) => one.lag > 0 || one.partition === partition);
+    const lagging = partitions.filter((one) => one.position < one.newest || one.partition === partition);
     partition ??= lagging.reduce((most, one) => (one.lag > most.lag ? one : most)).partition;
     const select = h("select", { value: partition, onchange: () => choose() },
       lagging.map((one) => h("option", { value: one.partition }, `${one.partition} (lag ${count(one.lag)})`)));
@@ -75,7 +75,7 @@ export function controlsOf(id, onChange) {
         : [button("Pause", () => setPaused(true)), h("p", null, "The workers finish their current events and wait. Nothing is lost.")],
       button("Replay all…", () => replay(), { disabled: !group.parked }),
       h("p", null, "The handler gets the parked events again. Fix the cause first."),
-      button("Skip…", () => skip(), { disabled: !group.lag }),
+      button("Skip…", () => skip(), { disabled: group.partitions.every((one) => one.position >= one.newest) }),
       h("p", null, "The group moves past events without handling them."));
   }
 
