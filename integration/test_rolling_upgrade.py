@@ -1,5 +1,5 @@
-"""Release 103af6a and today's code work together: its nodes in one cluster with today's, and its client
-library and command against both. The release is built from git history."""
+"""The releases of protocol 2 and today's code work together: their nodes in one cluster with today's, and
+their client libraries and commands against both. The releases are built from git history."""
 
 from __future__ import annotations
 
@@ -8,18 +8,28 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
+import pytest
+
 from allsource.cli.control.cluster import ClusterProcess
+from allsource.client import Client
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
-from tests.releases.builds import FORMAT_2, ROOT, build_of, upgrade
+from tests.releases.builds import FORMAT_2, FORMAT_3, ROOT, Build, build_of, upgrade
 
 LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
 
 
+@pytest.fixture(params=[FORMAT_2, FORMAT_3])
+def release(request: pytest.FixtureRequest) -> Build:
+    return build_of(request.param)
+
+
 @asynccontextmanager
-async def old_application(cluster: ClusterProcess) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+async def old_application(
+    release: Build, cluster: ClusterProcess
+) -> AsyncIterator[Callable[[], Awaitable[None]]]:
     """Run an application on the release's client library. The context's value waits for further
     acknowledgements. At the end, each of the application's readers must have every acknowledged event."""
-    command = [*build_of(FORMAT_2).python, str(LOAD), CLIENT_SECRET, *cluster.addresses]
+    command = [*release.python, str(LOAD), CLIENT_SECRET, *cluster.addresses]
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
 
@@ -43,11 +53,13 @@ async def old_application(cluster: ClusterProcess) -> AsyncIterator[Callable[[],
         assert ids == report["acknowledged"], reader
 
 
-async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(clusters: Clusters) -> None:
+async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
+    clusters: Clusters, release: Build
+) -> None:
     cluster = await clusters.adopt(clusters.config(3, partitions=8))
-    build_of(FORMAT_2).put_into(cluster)
+    release.put_into(cluster)
     await cluster.start_all()
-    async with written_to(cluster) as writers, old_application(cluster) as progress:
+    async with written_to(cluster) as writers, old_application(release, cluster) as progress:
 
         async def start(node_id: str) -> None:
             cluster.start(node_id)
@@ -62,7 +74,11 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(clus
             is_known = {
                 node.id: node.compiled is not None for node in (await cluster.status(node_id)).nodes
             }
-            assert is_known == {one: one <= node_id for one in cluster.ids}, "only new nodes report it"
+            if release.commit == FORMAT_2:
+                assert is_known == {one: one <= node_id for one in cluster.ids}, "only new nodes report it"
+            async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+                state = await client.group("old-workers").state()  # old nodes cannot count a lag
+            assert (len(state.partitions), state.filter) == (8, None)
             if node_id == "n2":  # the last old node crashes, then reopens data sent by new leaders
                 cluster.kill("n3")
                 await progress()
@@ -71,15 +87,15 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(clus
 
 
 async def test_the_releases_client_and_command_work_with_a_cluster_founded_today(
-    clusters: Clusters,
+    clusters: Clusters, release: Build
 ) -> None:
     cluster = await clusters.start(3, partitions=8)
-    async with old_application(cluster) as progress:
+    async with old_application(release, cluster) as progress:
         cluster.kill("n2")
         await progress()
 
     async def old_command(*arguments: str) -> str:
-        return await asyncio.to_thread(build_of(FORMAT_2).allsource, *arguments, "--config", cluster.config)
+        return await asyncio.to_thread(release.allsource, *arguments, "--config", cluster.config)
 
     await old_command("append", "by-command", "--type", "Typed", '{"by": "hand"}')
     assert "Typed" in await old_command("read", "by-command")

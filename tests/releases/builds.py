@@ -28,7 +28,9 @@ FORMAT_1 = "8472666"
 """The release with log format 1 and protocol 1."""
 FORMAT_2 = "103af6a"
 """The release with log format 2 and protocol 2."""
-RELEASES = (FORMAT_1, FORMAT_2)
+FORMAT_3 = "74fe1e89"
+"""The release with log format 3 and protocol 2."""
+RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3)
 
 ROOT = Path(__file__).resolve().parents[2]
 _CACHE = ROOT / ".pytest_cache" / "releases"
@@ -42,9 +44,9 @@ sys.meta_path[:] = [
 ]
 """
 
-_WHERE = """import sys, allsource.client, allsource.node.cli
+_WHERE = """import sys, allsource.client, allsource.node.daemon
 assert not any("__editable___allsource" in getattr(f, "__module__", "") for f in sys.meta_path)
-print(allsource.client.__file__, allsource.node.cli.__file__, sep="\\n")
+print(allsource.client.__file__, allsource.node.daemon.__file__, sep="\\n")
 """
 
 
@@ -128,12 +130,18 @@ def _extract(build: Build) -> None:
         source.mkdir(parents=True)
         package.mkdir(parents=True)
         subprocess.run(["tar", "-x", "-C", str(source)], input=archive.stdout, check=True)
-        (package / "__init__.py").write_text(_PACKAGE)
-        folders = tomllib.loads((source / "pyproject.toml").read_text())["tool"]["setuptools"][
-            "package-dir"
-        ]
+        project = tomllib.loads((source / "pyproject.toml").read_text())
+        folders = {
+            name.removeprefix("allsource."): folder
+            for name, folder in project["tool"]["setuptools"]["package-dir"].items()
+        }
+        code = ""
+        if root := folders.pop("allsource", None):  # the package has modules of its own
+            folders |= {path.name: f"{root}/{path.name}" for path in (source / root).iterdir()}
+            code = (source / folders.pop("__init__.py")).read_text()
+        (package / "__init__.py").write_text(_PACKAGE + code)
         for name, folder in folders.items():
-            (package / name.removeprefix("allsource.")).symlink_to(Path("..", "..", "source", folder))
+            (package / name).symlink_to(Path("..", "..", "source", folder))
         try:
             draft.rename(build.directory)
         except OSError:

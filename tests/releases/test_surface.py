@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from tests.releases import surface
-from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES
+from tests.releases.builds import FORMAT_1, RELEASES
 
 # The releases contradict each other here, and the later one wins. docs/reference/compatibility.md
 # lists these.
@@ -71,7 +71,7 @@ def test_everything_that_a_release_offered_is_still_offered(commit, today):
 
 def test_the_named_tuples_of_the_last_release_keep_their_length():
     """Programs unpack them, so even a field with a default would break them."""
-    fields = Counter(re.findall(r"^positional ([\w.]+)\(", "\n".join(recorded(FORMAT_2)), re.MULTILINE))
+    fields = Counter(re.findall(r"^positional ([\w.]+)\(", "\n".join(recorded(RELEASES[-1])), re.MULTILINE))
     lengths = {}
     for name in fields:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
