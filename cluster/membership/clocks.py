@@ -1,10 +1,14 @@
-"""The cluster's median wall clock. It is used only for event timestamps.
+"""The cluster's median wall clock, which dates events and decides when they expire.
 
 An event's timestamp is the time at which its leader accepted it, and timestamps never decrease within a
 partition. A leader whose clock briefly jumped a year ahead would thus date all later events of its
 partitions a year ahead. To prevent that, each heartbeat carries its sender's time, and a leader whose clock
-is more than a few seconds from the median uses the median. With an even number of clocks, the earlier of
-the middle two wins: a timestamp that is too early corrects itself, while one that is too late persists.
+is more than a few seconds from the median uses the median.
+
+An even number of clocks, such as two of three nodes, has no majority. Of the middle two, the one that
+continues the previous median then counts. Without a previous median it is the later one, because retention
+deletes an event early if its timestamp is too early. For the same reason, ages are measured by the earlier
+one (`earliest`).
 
 A peer's time is stored as an offset from our monotonic clock, so a jump of our wall clock is noticed
 immediately, not at the next heartbeat. Network delay makes a peer's clock look late; the tolerance allows
@@ -37,17 +41,34 @@ class ClusterClock:
 
     def __init__(self) -> None:
         self._peers: dict[str, _ClockReport] = {}
+        self._median: int | None = None
+        """The last median of several clocks, minus our monotonic clock."""
 
     def heard(self, peer: str, told_us: int, now: int) -> None:
         """Record the time in a peer's heartbeat."""
         self._peers[peer] = _ClockReport(told_us - now, now)
 
+    def _bases(self, wall_us: int, now: int) -> list[int]:
+        """This node's clock and the recently reported ones, ascending."""
+        fresh = [told.base_us for told in self._peers.values() if now - told.heard_us <= FRESH_US]
+        return sorted([wall_us - now, *fresh])
+
     def difference(self, wall_us: int, now: int) -> int:
         """How far this node's clock is ahead of the median of the recent reports and itself."""
-        own = wall_us - now
-        fresh = [told.base_us for told in self._peers.values() if now - told.heard_us <= FRESH_US]
-        bases = sorted([own, *fresh])
-        return own - bases[(len(bases) - 1) // 2]
+        own, bases, previous = wall_us - now, self._bases(wall_us, now), self._median
+        if len(bases) == 1:
+            return 0 if previous is None else min(0, own - previous)
+        earlier, median = bases[(len(bases) - 1) // 2], bases[len(bases) // 2]
+        is_disputed = median - earlier > DIFFERENCE_MAX_US
+        if is_disputed and previous is not None and previous - earlier < median - previous:
+            median = earlier
+        self._median = median
+        return own - median
+
+    def earliest(self, wall_us: int, now: int) -> int:
+        """A time that has passed even if one clock is wrong; 0 if no peer's clock is known."""
+        bases = self._bases(wall_us, now)
+        return 0 if len(bases) == 1 else now + bases[(len(bases) - 1) // 2]
 
     def peer_differences(self, wall_us: int, now: int) -> dict[str, int]:
         """How far each recently heard peer's clock is ahead of that median."""

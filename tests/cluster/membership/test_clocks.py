@@ -35,9 +35,34 @@ def test_one_wrong_clock_affects_no_other_node() -> None:
     assert clock(-YEAR, 0).time(WALL, NOW) == WALL
 
 
-def test_the_earlier_of_two_clocks_is_used() -> None:
-    assert clock(-YEAR).time(WALL, NOW) == WALL - YEAR
-    assert clock(YEAR).time(WALL, NOW) == WALL
+@pytest.mark.parametrize(("own", "peer"), [(0, YEAR), (0, -YEAR), (YEAR, 0), (-YEAR, 0)])
+def test_two_clocks_never_date_an_event_early_or_overstate_its_age(own: int, peer: int) -> None:
+    assert clock(peer).time(WALL + own, NOW) >= WALL >= clock(peer).earliest(WALL + own, NOW) > 0
+
+
+@pytest.mark.parametrize(("own", "peer"), [(0, YEAR), (0, -YEAR), (YEAR, 0), (-YEAR, 0)])
+@pytest.mark.parametrize("is_step", [False, True])
+def test_the_previous_median_decides_between_two_clocks(own: int, peer: int, is_step: bool) -> None:
+    """Either a third node was up before, or the two clocks agreed before."""
+    watched = clock(0) if is_step else clock(peer, 0)
+    assert watched.time(WALL + (0 if is_step else own), NOW) == WALL
+    passed = FRESH_US + SECOND
+    watched.heard("n2", WALL + passed + peer, NOW + passed)
+    assert watched.time(WALL + passed + own, NOW + passed) == WALL + passed
+
+
+def test_a_clock_that_falls_behind_gradually_is_not_followed() -> None:
+    watched = clock()
+    for lost in range(0, 60 * SECOND, SECOND):  # the monotonic clock loses that time too
+        watched.heard("n2", WALL + lost, NOW)
+        assert watched.time(WALL, NOW) >= WALL + lost - DIFFERENCE_MAX_US
+
+
+def test_a_node_that_has_lost_its_peers_keeps_their_time_if_its_own_is_behind() -> None:
+    watched, passed = clock(0, 0), FRESH_US + SECOND
+    assert watched.time(WALL - YEAR, NOW) == WALL
+    assert watched.time(WALL - YEAR + passed, NOW + passed) == WALL + passed
+    assert watched.earliest(WALL - YEAR + passed, NOW + passed) == 0
 
 
 def test_a_single_node_uses_its_own_clock() -> None:

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from allsource.cluster.membership import clocks
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.node.retention import service
 from allsource.node.retention.service import Hold
@@ -102,6 +103,25 @@ async def test_one_wrong_clock_deletes_nothing_early():
         await begin_at(cluster, STREAMS, 2)
 
 
+@pytest.mark.parametrize("ahead_us", [-24 * HOUR_US, 24 * HOUR_US])
+async def test_one_wrong_clock_deletes_nothing_early_with_a_node_down(monkeypatch, ahead_us):
+    monkeypatch.setattr(clocks, "FRESH_US", 200_000)
+    async with Cluster(3) as cluster:
+        for node in cluster.members:  # so that a slow clock is not before the newest timestamps
+            cluster.ahead_us[node] = 48 * HOUR_US + (ahead_us if node == "n2" else 0)
+        await until(lambda: any("n2" in one for one in cluster.members["n1"].clock_watch.warnings()))
+        cluster.kill("n3")
+        await asyncio.sleep(2 * clocks.FRESH_US / 1e6)
+        for stream in STREAMS:
+            await append(cluster, stream)
+        await set_policy(cluster, max_age="12h")
+        await apply_now(cluster)
+        cluster.ahead_us["n2"] = 48 * HOUR_US
+        await until(lambda: not any("n2" in one for one in cluster.members["n1"].clock_watch.warnings()))
+        await apply_now(cluster)
+        assert await first_versions(cluster, STREAMS) == {1}
+
+
 async def test_max_bytes_removes_the_oldest_events_of_all_partitions():
     async with Cluster(3) as cluster:
         for stream in STREAMS:
@@ -156,7 +176,8 @@ async def test_a_policy_is_refused_until_all_members_support_deletion():
         assert cluster.storages["n1"].head(partition_of(POLICY_STREAM, PARTITIONS), POLICY_STREAM) is None
 
 
-async def test_the_log_stops_growing_under_max_age():
+async def test_the_log_stops_growing_under_max_age(monkeypatch):
+    monkeypatch.setattr(service.Retention, "look", lambda self: None)  # its records depend on timing
     async with Cluster(1) as cluster:
         storage, sizes = cluster.storages["n1"], []
         await set_policy(cluster, max_age="150m")
