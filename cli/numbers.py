@@ -27,6 +27,11 @@ def show_rate(per_second: float) -> str:
     return f"{per_second:,.0f}"
 
 
+def counted(count: int, noun: str) -> str:
+    """Format a count with its noun: `1 event`, `1,200 events`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def ranges(numbers: Sequence[int]) -> str:
     """Format numbers as sorted ranges: `0-3, 7, 9-10`; `-` for none."""
     parts: list[str] = []

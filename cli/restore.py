@@ -19,7 +19,7 @@ from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
-from allsource.cli.numbers import ranges
+from allsource.cli.numbers import counted, ranges
 from allsource.cli.output import echo_json, note, say, shown, to_type
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
@@ -31,6 +31,8 @@ from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
 from allsource.storage.model.forced import COPY_OFFSET
+from allsource.storage.model.printable import printable
+from allsource.storage.model.restore_deletions import Missing
 from allsource.storage.model.restore_point import RestorePoint
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
 from allsource.storage.platform import require_rocksdb
@@ -84,7 +86,7 @@ def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) 
 @click.option(
     "--undelete",
     is_flag=True,
-    help="Accept that --until or --backup makes events readable that were deleted or erased later.",
+    help="With --until or --backup, bring back events that a user or retention deleted or erased later.",
 )
 @click.option(
     "--all-events",
@@ -113,6 +115,9 @@ def restore(
     positions. If the checkpoints have no such consistent cut, each partition gets its longest log, and
     consumer groups are rewound to before the oldest checkpoint. The command reports which case applies.
 
+    Retention policies are suspended until `allsource retention resume`. Events that retention deleted after
+    the restored point stay deleted unless you pass --undelete. The command lists the missing versions.
+
     The new data directories must be empty or missing. The new cluster has its own id and the nodes listed
     in FILE. The number of nodes can change; the number of partitions cannot. To keep using certificates,
     users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster as usual.
@@ -135,18 +140,20 @@ def restore(
     places = [Place(node.id, node.data_dir) for node in settings.nodes if not wanted or node.id in wanted]
     ignored: dict[Path, list[int]] = {}
     warnings: list[str] = []
+    missing: list[Missing] = []
     restoring: Restore
     with ExitStack() as undo:
         if archive is None:
             restoring = undo.enter_context(Restoring(list(map(Path, checkpoints)), all_events=all_events))
             highest, ignored = highest_copy(restoring.logs()), restoring.ignored
         else:
-            line = ProgressLine("restored")
+            line = ProgressLine("restored", "positions")
             undo.callback(line.end)
             restoring = BackupRestore(
                 archive, backup_id=backup_id, until_us=until_us, undelete=undelete, progress=line.passed
             )
             highest, warnings, backup_id = restoring.highest_copy, restoring.warnings, restoring.manifest.id
+            missing = restoring.missing
         _check(settings, file, restoring.source, "checkpoints" if archive is None else "backups")
         for warning in warnings:
             note(f"warning: {warning}")
@@ -165,6 +172,7 @@ def restore(
     events, point = sum(one.events for one in done), restoring.point
     omitted = sum(one.omitted for one in done)
     rewound = sorted({group for one in done for group in one.rewound})
+    suspended = restoring.retention.policies
     obstacles = list(_missing_prerequisites(settings, file, [place.node_id for place in places]))
     if as_json:
         echo_json(
@@ -175,6 +183,8 @@ def restore(
                 "no_cut_because": point.no_cut or None,
                 "omitted_events": omitted,
                 "rewound_groups": rewound,
+                "suspended_policies": [policy.as_json() for policy in suspended],
+                "missing": [one._asdict() for one in missing],
                 "ignored_replicas": {str(path): numbers for path, numbers in ignored.items()},
                 "before_start": obstacles,
                 "nodes": {place.node_id: str(place.path) for place in places},
@@ -183,8 +193,11 @@ def restore(
             }
         )
     else:
+        for one in missing:
+            say(printable(f"missing in {one.stream}: {_versions(one)}"))
         say(
-            f"restored {len(done)} partitions, {events:,} events into"
+            f"restored {counted(len(done), 'partition')} with {counted(events, 'position')} (events,"
+            " including deleted ones and system records) into"
             f" {', '.join(str(p.path) for p in places)}"
         )
         if archive is not None:
@@ -194,6 +207,21 @@ def restore(
             say(text)
         for path, numbers in ignored.items():
             say(f"ignored in {path}: partition {ranges(numbers)}, whose log `unsafe-recover` had given up")
+        if missing:
+            say(
+                "the versions listed above were scavenged before the backup copied them; an older"
+                " backup may hold some of them"
+                if undelete
+                else "the versions listed above were deleted later, under a retention policy, and stay"
+                " deleted; --undelete brings back those that the backup holds"
+            )
+        if suspended:
+            say("these retention policies are suspended, and delete nothing:")
+            for policy in suspended:
+                say(f"  {policy.describe()}")
+            say(
+                f"after the start, review them and run `{to_type('retention', 'resume', '--config', file)}`"
+            )
         if obstacles:
             note("\n  ".join(["warning: fix these files before you start the new cluster:", *obstacles]))
         say(f"start the new cluster: {to_type('launch', file)}")
@@ -212,12 +240,20 @@ def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
     return None
 
 
+def _versions(missing: Missing) -> str:
+    spans = [(missing.deleted, "")] if missing.deleted else []
+    spans += [(one, " (erased)") for one in missing.erased]
+    listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
+    is_one = len(spans) == 1 and spans[0][0][0] == spans[0][0][1]
+    return f"version{'' if is_one else 's'} {', '.join(listed)}"
+
+
 def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
     """What the user can rely on, line by line."""
     if not point.no_cut:
         yield "consistent cut: all partitions and consumer groups are restored to the same instant"
         if omitted:
-            yield f"{omitted:,} events after the cut were left out (--all-events restores them too)"
+            yield f"left out: {counted(omitted, 'position')} after the cut, which --all-events restores too"
         return
     yield f"no consistent cut: {point.no_cut}"
     if point.horizon_us is None:

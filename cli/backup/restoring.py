@@ -10,9 +10,12 @@ from allsource.cli.backup.archive import Archive
 from allsource.cli.backup.manifest import LogEnd, Manifest, Segment
 from allsource.cli.numbers import ranges
 from allsource.storage.files.format import Format
-from allsource.storage.model.entry import GAP, Entry
+from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
+from allsource.storage.model.restore_deletions import LaterDeletions
 from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
+from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.times import as_microseconds, read_time, rfc3339
 from allsource.storage.rocksdb.restoring import Restore
 
@@ -56,8 +59,15 @@ class BackupRestore(Restore):
             raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
         if until_us is not None and until_us > as_microseconds(read_time(manifest.taken)):
             self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
-        self._check_deletions([one for one in ids if one > manifest.id], undelete=undelete)
         archive.check_present([one for p in partitions for one in self._segments(p)], _ADVICE)
+        self._later = self._later_deletions([one for one in ids if one > manifest.id], undelete=undelete)
+        for partition, later in self._later.items():
+            for segment in self._segments(partition):
+                for entry in takewhile(
+                    lambda one: one.index <= ends[one.partition], self._entries(segment)
+                ):
+                    later.read_restored(entry)
+        self.missing = sorted(one for later in self._later.values() for one in later.missing())
 
     def _choose(self, ids: list[str], until_us: int | None) -> Manifest:
         """An older backup is preferred for a point in time, because less of it was scavenged."""
@@ -72,67 +82,92 @@ class BackupRestore(Restore):
             raise Corrupt(f"{error.message}; {_ADVICE}") from None
 
     def _end(self, partition: int, until_us: int | None) -> LogEnd:
-        """The last entry of a partition that is not after `until_us`."""
+        """The last entry of a partition that is not after `until_us`, or the gap that follows it."""
         log, end = self.manifest.logs[partition], LogEnd()
         if until_us is None:
             return self.manifest.end(partition)
-        is_in_gap = False
         for segment in log:
             if segment.end.timestamp_us <= until_us:
                 end = segment.end
                 continue
             for entry in self._entries(segment):
+                if entry.timestamp_us <= until_us or entry.kind == GAP:  # a gap may begin before that time
+                    end = LogEnd.at(entry)
                 if entry.timestamp_us > until_us:
-                    is_in_gap = entry.kind == GAP  # it may stand for entries before that time too
                     break
-                end = LogEnd.at(entry)
             break
-        self._check_scavenged(partition, end.index, end.index + is_in_gap)
         return end
 
-    def _check_scavenged(self, partition: int, end: int, needed: int) -> None:
-        """Refuse or warn if records after `end` may have removed something from the entries to `needed`."""
-        log = self.manifest.logs[partition]
-        as_of = max((one.rewritten_as_of for one in log if 0 < one.rewritten <= needed), default=0)
-        if as_of <= end:
-            return
-        if any(one.first <= as_of and one.deletion[1] > end for one in log):
-            raise InvalidRequest(
-                f"that time lies in scavenged history: in partition {partition}, backup {self.manifest.id}"
-                " may lack events that were deleted later. Pass a later time, or restore a whole backup"
-                " (--backup ID)"
-            )
-        warning = (
-            "that time lies in scavenged history, which lacks old positions of marks and consumer groups."
-            " They may return to an earlier position, or to the beginning"
-        )
-        if warning not in self.warnings:
-            self.warnings.append(warning)
+    def _is_scavenged(self, partition: int) -> bool:
+        """Whether records after the restore point may have removed something from the entries before it."""
+        end = self._ends[partition].index
+        return any(0 < one.rewritten <= end < one.rewritten_as_of for one in self.manifest.logs[partition])
 
-    def _check_deletions(self, later_ids: list[str], *, undelete: bool) -> None:
-        """Refuse to undo deletions that the archive knows of, unless that is asked for."""
+    def _later_deletions(self, later_ids: list[str], *, undelete: bool) -> dict[int, LaterDeletions]:
+        """By partition, the deletions after the restore point that affect the result. Without `undelete`,
+        raises `InvalidRequest` unless retention can have made them all."""
         known = [self.manifest]
         for backup_id in later_ids:
             try:
                 known.append(self._archive.manifest(backup_id))
             except Corrupt as error:
                 self.warnings.append(f"{error.message}, so deletions in that backup may be undone")
-        undone = sorted(
-            {
-                partition
-                for manifest in known
-                for partition, (log, end) in enumerate(zip(manifest.logs, self._ends, strict=True))
-                if any(one.deletion > (end.timestamp_us, end.index) for one in log)
-            }
-        )
-        if undone:
-            found = f"events were deleted or erased after that point, in partition {ranges(undone)}"
-            if not undelete:
-                raise InvalidRequest(
-                    f"{found}, and the restore would make them readable again. Pass --undelete to accept"
-                    " that"
+        deleting = [
+            partition
+            for partition, end in enumerate(self._ends)
+            if any(_deletes_after(one, end) for manifest in known for one in manifest.logs[partition])
+        ]
+        scavenged = [partition for partition in range(len(self._ends)) if self._is_scavenged(partition)]
+        if scavenged:
+            self.warnings.append(
+                "that time lies in scavenged history, which lacks old positions of marks and consumer"
+                " groups. They may return to an earlier position"
+            )
+        if undelete:
+            if deleting:
+                earlier = ", possibly with earlier deletions from the same streams" if scavenged else ""
+                self.warnings.append(
+                    f"{_deleted_in(deleting)}. Those that the backup still holds are readable"
+                    f" again{earlier}; repeat the deletions that still apply"
                 )
-            self.warnings.append(f"{found}. They are readable again; repeat the deletions that still apply")
+            return {one: self._read_later(one, known[:1], undelete) for one in deleting if one in scavenged}
+        found = {one: self._read_later(one, known, undelete) for one in deleting}
+        policies = self._every_policy(known[-1]) if found else ()
+        if by_users := [
+            partition
+            for partition, later in found.items()
+            if not (later.only_truncates and all(policy_for(policies, one) for one in later.states))
+        ]:
+            raise InvalidRequest(
+                f"{_deleted_in(by_users)}, and the restore would make them readable again. Pass --undelete"
+                " to accept that"
+            )
+        return found
+
+    def _read_later(self, partition: int, manifests: list[Manifest], undelete: bool) -> LaterDeletions:
+        later, end = LaterDeletions(partition, len(self._ends), undelete=undelete), self._ends[partition]
+        own = self.manifest.logs[partition]
+        last = max((one.end.index for one in own if _deletes_after(one, end)), default=0)
+        following = [one for one in own if end.index < one.end.index <= last]
+        newer = [one for each in manifests for one in each.logs[partition] if _deletes_after(one, end)]
+        for segment in dict.fromkeys([*following, *newer]):
+            is_same_backup = segment in following
+            for entry in self._entries(segment):
+                if (entry.timestamp_us, entry.index) > (end.timestamp_us, end.index):
+                    later.read_later(entry, is_same_backup=is_same_backup)
+        return later
+
+    def _every_policy(self, manifest: Manifest) -> Policies:
+        """All policies that the cluster ever had. A deletion record does not say who wrote it."""
+        return tuple(
+            {
+                policy.prefix: policy
+                for segment in manifest.logs[partition_of(POLICY_STREAM, len(manifest.logs))]
+                for entry in self._entries(segment)
+                for event in entry.events(POLICY_STREAM)
+                for policy in StoredPolicies.of(event).policies
+            }.values()
+        )
 
     @property
     def highest_copy(self) -> int:
@@ -151,7 +186,11 @@ class BackupRestore(Restore):
     # -- `Restore`
 
     def _inputs(self) -> list[str]:
-        return [self.manifest.id]
+        return [self.manifest.id, *map(repr, self.missing)]
+
+    def _deletions(self, partition: int, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
+        if partition in self._later:
+            yield from self._later[partition].appends(event_ids)
 
     def _term(self, partition: int) -> int:
         return self.manifest.end(partition).term
@@ -172,3 +211,11 @@ class BackupRestore(Restore):
 
 def _newest_us(manifest: Manifest) -> int:
     return max(manifest.end(partition).timestamp_us for partition in range(len(manifest.logs)))
+
+
+def _deletes_after(segment: Segment, end: LogEnd) -> bool:
+    return segment.deletion > (end.timestamp_us, end.index)
+
+
+def _deleted_in(partitions: list[int]) -> str:
+    return f"events were deleted or erased after that point, in partition {ranges(partitions)}"

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from allsource.cli.loop import run_loop
-from allsource.cli.numbers import ranges
+from allsource.cli.numbers import counted, ranges
 from allsource.cli.output import echo_json, note, require_terminal, say
 from allsource.cli.remove.plan import Removal, Selection, Step, carry_out, plan
 from allsource.cli.targets import Target, target_options
@@ -166,7 +166,7 @@ def _preview(steps: Sequence[Step], removal: Removal, most: int) -> list[str]:
         return ["nothing to remove"]
     lines = [f"  {step.stream}: {_versions(step)}" for step in steps[:most]]
     if len(steps) > most:
-        lines.append(f"  and {_counted(len(steps) - most, 'more stream')}; --dry-run lists all")
+        lines.append(f"  and {counted(len(steps) - most, 'more stream')}; --dry-run lists all")
     forever = ", and the streams can never be reopened" if removal.forever else ""
     return [f"{_total(steps)} will be {_DONE[removal.operation]}{forever}:", *lines]
 
@@ -181,11 +181,7 @@ def _versions(step: Step) -> str:
 
 def _total(steps: Sequence[Step]) -> str:
     events = sum(len(step.versions) for step in steps)
-    return f"{_counted(events, 'event')} of {_counted(len(steps), 'stream')}"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    return f"{counted(events, 'event')} of {counted(len(steps), 'stream')}"
 
 
 def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: bool) -> None:
@@ -217,5 +213,5 @@ def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: 
     elif steps and dry_run:
         say("dry run: nothing was changed")
     elif steps:
-        left = f"; {_counted(len(steps) - len(done), 'stream')} not done" if len(done) < len(steps) else ""
+        left = f"; {counted(len(steps) - len(done), 'stream')} not done" if len(done) < len(steps) else ""
         say(f"{_DONE[removal.operation]} {_total(done)}{left}")

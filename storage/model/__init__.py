@@ -26,6 +26,7 @@ Modules
     log            the value types of a partition's log: writes, hard state and index rows
     writes         merges several writes to one partition
     restore_point  where a restore ends each log, and how far it rewinds consumer groups
+    restore_deletions what a restore does about the deletions after that point
     history        which continuation of a restored or recovered log a position belongs to
     forced         forced reconfiguration of an offline log
     identity       the identity of a data directory

@@ -4,6 +4,9 @@ The newest event of `POLICY_STREAM` holds all policies of a store. That stream h
 partition, so checkpoints and backups carry it like any other. If several prefixes match a stream, only the
 policy with the longest prefix applies. No policy applies to a stream whose name begins with `$`.
 
+A restore appends the policies again, with the metadata `SUSPENDED`. They then delete nothing, and every
+change keeps that metadata, until an event with the metadata `RESUMED` follows.
+
 `retention_plan` turns the policies into truncations.
 """
 
@@ -14,18 +17,20 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
 from allsource.storage.model.chunks import PLAIN, Chunk, pack_chunks, unpack_chunk
 from allsource.storage.model.errors import Corrupt, InvalidRequest
-from allsource.storage.model.events import JSON
+from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import OWN, POLICY_STREAM, check_beginning
 
 POLICIES_SET = "$RetentionSet"
 """The type of the events in `POLICY_STREAM`. Their data is the JSON form."""
+SUSPENDED, RESUMED = b'{"suspended":true}', b'{"suspended":false}'
+"""The metadata of such an event, if it has any."""
 POLICIES_MAX = 256
 DOCUMENT_BYTES_MAX = 256 << 10
 
@@ -81,6 +86,10 @@ class RetentionPolicy:
         """The policy's JSON object, without the fields that have their defaults."""
         values = ((field, getattr(self, field.name)) for field in fields(self))
         return {field.name: value for field, value in values if value is not field.default}
+
+    def describe(self) -> str:
+        """The policy as one line of text."""
+        return ", ".join(f"{name} {value!r}" for name, value in self.as_json().items())
 
 
 Policies = tuple[RetentionPolicy, ...]
@@ -161,16 +170,40 @@ def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:
 
 
 def changed_prefixes(old: Policies, new: Policies) -> list[str]:
-    """The prefixes whose policy is added, changed or removed."""
-    return sorted({policy.prefix for policy in set(old) ^ set(new)})
+    """The prefixes under which a change can delete events: those whose policy is added, changed or removed,
+    and those whose `max_bytes` must now also cover the streams of a removed policy."""
+    changed = {policy.prefix for policy in set(old) ^ set(new)}
+    successors = (policy_for(new, prefix) for prefix in changed)
+    return sorted(changed | {policy.prefix for policy in successors if policy and policy.size})
+
+
+def scope_warnings(policies: Policies, prefixes: Iterable[str]) -> list[str]:
+    """A sentence if streams with one of these prefixes fall under a policy for all streams."""
+    if not any((policy := policy_for(policies, prefix)) and not policy.prefix for prefix in prefixes):
+        return []
+    others = ", except those under another policy's prefix" if len(policies) > 1 else ""
+    return [f"the policy with the empty prefix covers every stream{others}"]
 
 
 # -- the stored event
 
 
-def policy_chunks(policies: Policies, event_id: bytes) -> tuple[Chunk, ...]:
+class StoredPolicies(NamedTuple):
+    """The content of an event of `POLICY_STREAM`. The defaults describe a store without one."""
+
+    policies: Policies = ()
+    version: int = 0
+    suspended: bool = False
+
+    @classmethod
+    def of(cls, event: Event) -> StoredPolicies:
+        """Decode the event. Raises `InvalidRequest`."""
+        return cls(stored_policies(event.type, event.data), event.version, event.metadata == SUSPENDED)
+
+
+def policy_chunks(policies: Policies, event_id: bytes, metadata: bytes = b"") -> tuple[Chunk, ...]:
     """The event that stores the policies in `POLICY_STREAM`."""
-    event = (event_id, POLICIES_SET, encode_policies(policies), b"", JSON)
+    event = (event_id, POLICIES_SET, encode_policies(policies), metadata, JSON)
     return tuple(pack_chunks([event], compress=False))
 
 

@@ -4,7 +4,8 @@ Committed entries are identical in every checkpoint that has them. Each log is c
 point (`model.restore_point`). Every record is verified first, and a corrupt one is taken from another
 checkpoint. The indexes are rebuilt. The log then gets its new voters (`model.forced`), and keeps its old
 configuration entries. The old cluster map is not copied: the control partition stays empty, and the new
-cluster bootstraps from its config file.
+cluster bootstraps from its config file. Last come the restore's own events, which suspend the retention
+policies and record what is missing (`model.restore_deletions`).
 
 No node may start until every directory is complete. `storage.files.restoring` enforces that.
 """
@@ -17,6 +18,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from datetime import datetime
+from itertools import count, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,12 +26,23 @@ from allsource.storage.files.cut import read_cut
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.format import Format, read_format
 from allsource.storage.files.restoring import check_empty, claim_to_restore, restored
-from allsource.storage.model.entry import Entry, decode_entry, make_gap
+from allsource.storage.model.entry import (
+    EVENTS,
+    Append,
+    Entry,
+    NewAppend,
+    Part,
+    chunk_heads,
+    decode_entry,
+    make_entry,
+    make_gap,
+)
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
-from allsource.storage.model.history import RESTORING_HISTORY
+from allsource.storage.model.history import history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState, PartitionWrite
+from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_point import (
     GroupRewind,
     LogSummary,
@@ -38,10 +51,14 @@ from allsource.storage.model.restore_point import (
     choose_restore_point,
     moving_marks,
 )
+from allsource.storage.model.retention import POLICIES_SET, SUSPENDED, StoredPolicies, policy_chunks
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.rocksdb.storage import RocksStorage
 
 _BATCH_BYTES = 4 << 20
+_APPENDS_AT_ONCE = 256
+_REVISION = 2
+"""Raise it when the same input leads to other logs, so that nodes restored by different releases notice."""
 
 
 class Place(NamedTuple):
@@ -79,6 +96,8 @@ class Restore(ABC):
     origin: str
     """Where the logs come from, for the record in each of them."""
     point: RestorePoint
+    retention = StoredPolicies()
+    """The restored retention policies, once `run` is complete."""
 
     @abstractmethod
     def _inputs(self) -> list[str]:
@@ -95,6 +114,10 @@ class Restore(ABC):
     @abstractmethod
     def _committed(self, partition: int) -> Iterator[list[Entry]]:
         """The log up to the restore point, verified, in pieces."""
+
+    def _deletions(self, partition: int, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
+        """The deletion records that follow the restored log. `_inputs` must identify them."""
+        return iter(())
 
     def run(
         self,
@@ -115,6 +138,7 @@ class Restore(ABC):
         completes.
         """
         check_empty([path for _, path in places], cluster_id)
+        digest = self._digest(cluster_id, replicas)
         with ExitStack() as undo:
             targets: dict[str, RocksStorage] = {}
             for node_id, path in places:
@@ -125,9 +149,9 @@ class Restore(ABC):
                 row = replicas[partition]
                 names = (voters or replicas)[partition]
                 local = [targets[node] for node in row if node in targets]
-                yield self._restore(partition, row, names, local) if local else Restored(partition, 0, row)
+                yield self._restore(partition, row, names, local, digest)
             for target in targets.values():
-                target.put_meta({**(meta or {}), RESTORED: self._digest(cluster_id, replicas)})
+                target.put_meta({**(meta or {}), RESTORED: digest})
             for _, path in places:
                 restored(path)
 
@@ -135,31 +159,71 @@ class Restore(ABC):
         """A digest of everything that decides the restored logs, of all partitions on all nodes."""
         terms = [self._term(partition) for partition in range(self.source.partitions)]
         point = self.point.ends, self.point.horizon_us
-        described = json.dumps([self._inputs(), point, terms, cluster_id, replicas])
+        described = json.dumps([_REVISION, self._inputs(), point, terms, cluster_id, replicas])
         return hashlib.sha256(described.encode()).hexdigest()[:32].encode()
 
     def _restore(
-        self, partition: int, nodes: Sequence[str], voters: Sequence[str], targets: Sequence[RocksStorage]
+        self,
+        partition: int,
+        nodes: Sequence[str],
+        voters: Sequence[str],
+        targets: Sequence[RocksStorage],
+        digest: bytes,
     ) -> Restored:
         """Write a partition to those of its nodes that are restored here."""
+        has_policies = partition == partition_of(POLICY_STREAM, self.source.partitions)
         rewind = GroupRewind(self.point.horizon_us)
-        for entries in self._committed(partition):
+        for entries in self._committed(partition) if targets or has_policies else ():
             rewind.read(entries)
+            for event in (one for entry in entries if has_policies for one in entry.events(POLICY_STREAM)):
+                self.retention = StoredPolicies.of(event)
             for target in targets:
                 target.write([PartitionWrite(partition, entries=entries)])
+        event_ids = (hashlib.sha256(b"%b %d %d" % (digest, partition, n)).digest()[:16] for n in count())
+        appends = list(self._deletions(partition, event_ids))
+        if has_policies and self.retention.policies:
+            appends.append(_suspension(self.retention, next(event_ids)))
+            self.retention = self.retention._replace(suspended=True)
+        if not targets:
+            return Restored(partition, 0, nodes)
+        events = targets[0].load(partition).next_position - 1
         why = f"restored from {self.origin}"
         term = self._term(partition)
         marks = rewind.marks()
         for target in targets:
             state = target.load(partition)
             state.hard = state.hard._replace(commit=state.last_index)
-            target.write([forced(state, voters, why, term=term, history=RESTORING_HISTORY)])
+            # All machines write the same entries, so the cluster's own history starts at its founding.
+            target.write([forced(state, voters, why, term=term, history=history_id(digest))])
+            _append(target, partition, iter(appends))
             if marks:
                 target.write([moving_marks(target.load(partition), tuple(marks.values()))])
             target.sync()
-        events = targets[0].load(partition).next_position - 1
         stored = self._stored_events(partition)
         return Restored(partition, events, nodes, max(0, stored - events), list(marks))
+
+
+def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
+    chunks = policy_chunks(stored.policies, event_id, SUSPENDED)
+    part = Part(POLICY_STREAM, stored.version + 1, 1, event_id, 0, (POLICIES_SET,), chunk_heads(chunks))
+    return NewAppend(Append((part,)), tuple(chunk.data for chunk in chunks))
+
+
+def _append(target: RocksStorage, partition: int, appends: Iterator[NewAppend]) -> None:
+    """Append and commit. Unlike a client's appends, these may have hollow parts."""
+    while some := list(islice(appends, _APPENDS_AT_ONCE)):
+        state = target.load(partition)
+        entry = make_entry(
+            partition=partition,
+            index=state.last_index + 1,
+            term=state.last_term,
+            kind=EVENTS,
+            first_position=state.next_position,
+            timestamp_us=state.last_timestamp_us,
+            appends=some,
+            rewritten=not all(new.data for new in some),
+        )
+        target.write([PartitionWrite(partition, state.hard._replace(commit=entry.index), None, [entry])])
 
 
 class Restoring(Restore):
