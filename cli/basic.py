@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import AsyncExitStack, aclosing
 from shutil import get_terminal_size
 from typing import Any, NamedTuple
@@ -24,7 +24,8 @@ from allsource.cli.control.security import ask_members, echo_security, security_
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
-from allsource.cli.output import echo, echo_json, echo_table, note, say
+from allsource.cli.numbers import counted
+from allsource.cli.output import echo, echo_json, echo_table, note, say, to_type
 from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import AccessDenied, Client, GroupState, Unavailable
@@ -80,11 +81,8 @@ def status(target: Target, as_json: bool, security: bool) -> int:
         say(f"TRANSITIONAL: {status.transition}")
     for warning in status.clock_warnings:
         say(f"CLOCK: {warning}")
-    for hold in view.get("retention_holds", ()):
-        say(
-            f"RETENTION: consumer group {hold['group']!r} holds back {hold['events']:,} expired events"
-            f" under {hold['prefix']!r}"
-        )
+    for line in _retention_notes(view):
+        say(f"RETENTION: {line}")
     echo_table("", NODE_COLUMNS, node_rows(status))
     if ownerless := status.ownerless():
         say(
@@ -101,6 +99,26 @@ def status(target: Target, as_json: bool, security: bool) -> int:
     if members is not None:
         echo_security(members)
     return 0
+
+
+def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
+    if (suspended := view.get("suspended_policies")) is not None:
+        prefixes = ", ".join(repr(policy["prefix"]) for policy in suspended)
+        yield (
+            f"suspended since a restore{f', with policies for {prefixes}' if prefixes else ''};"
+            f" `{to_type('retention', 'resume')}` shows what it would delete, and asks"
+        )
+    for hold in view.get("retention_holds", ()):
+        group, cause = hold["group"], ""
+        if by_parked := hold.get("by_parked"):
+            cause = (
+                f". Parked events are the cause for {by_parked:,}: see"
+                f" `{to_type('groups', 'parked', group)}`, then run `{to_type('groups', 'replay', group)}`"
+            )
+        yield (
+            f"consumer group {group!r} holds back {counted(hold['events'], 'expired event')} under"
+            f" {hold['prefix']!r}{cause}"
+        )
 
 
 def _in_server(storage: str) -> bool:

@@ -1,32 +1,48 @@
-"""`allsource retention`: lists and changes the retention policies.
+"""`allsource retention`: lists, changes and resumes the retention policies.
 
-A change is previewed by a dry run on one node, over HTTP. It is then stored only if nobody has changed the
+A change is previewed by a dry run over HTTP. It is then stored only if nobody has changed the
 policies in between.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 import click
 
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
+from allsource.cli.numbers import counted
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import UP
 from allsource.cluster.sockets.http import why_no_response
 from allsource.storage.model.errors import InvalidRequest, NotFound
-from allsource.storage.model.retention import RetentionPolicy, encode_policies, policies_of
+from allsource.storage.model.retention import (
+    RetentionPolicy,
+    encode_policies,
+    policies_of,
+    policy_for,
+    scope_warnings,
+)
 
 PREVIEW_S = 600.0
 """How long a node may take to examine its streams."""
+SUSPENSION = (
+    "a restore has suspended retention: no policy deletes events until `allsource retention resume`"
+)
 
 
 class _NoPreview(click.ClickException):
     """No node can run the dry run at the moment."""
+
+
+class _Stored(NamedTuple):
+    policies: list[RetentionPolicy]
+    suspended: bool
+    status: ClusterStatus
 
 
 @click.group()
@@ -34,10 +50,14 @@ def retention() -> None:
     """List and change the policies that delete old events."""
 
 
+_DRY_RUN = click.option("--dry-run", is_flag=True, help="Show what would be deleted, and change nothing.")
+_YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
-        click.option("--dry-run", is_flag=True, help="Show what would be deleted, and change nothing."),
-        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        _DRY_RUN,
+        _YES,
         click.option("--prefix", "named", metavar="PREFIX", help="The same as the argument."),
         click.argument("prefix", required=False),
         target_options,
@@ -51,20 +71,28 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 def list_(target: Target, as_json: bool) -> int:
     """List the policies."""
-    policies, _ = run_loop(_read(target))
+    policies, suspended, _ = run_loop(_read(target))
     if as_json:
-        echo_json({"policies": [policy.as_json() for policy in policies]})
-    elif policies:
+        echo_json({"policies": [policy.as_json() for policy in policies], "suspended": suspended})
+        return 0
+    _echo_policies(policies)
+    if suspended:
+        say(SUSPENSION)
+    return 0
+
+
+def _echo_policies(policies: list[RetentionPolicy]) -> None:
+    if policies:
         columns = ("prefix", "max age", "max count", "max bytes", "waits for groups")
         echo_table("", columns, [_row(policy) for policy in policies])
     else:
         say("no retention policies; events stay until they are deleted")
-    return 0
 
 
 def _row(policy: RetentionPolicy) -> list[str]:
     limits = [str(limit or "-") for limit in (policy.max_age, policy.max_count, policy.max_bytes)]
-    return [repr(policy.prefix), *limits, "yes" if policy.wait_for_groups else "no"]
+    prefix = repr(policy.prefix) if policy.prefix else "'' (every stream)"
+    return [prefix, *limits, "yes" if policy.wait_for_groups else "no"]
 
 
 @retention.command("set")
@@ -102,16 +130,20 @@ def set_(
         )
     except (InvalidRequest, ValueError) as error:
         raise click.UsageError(str(error)) from None
-    old, status = run_loop(_read(target))
+    stored = run_loop(_read(target))
+    old = stored.policies
     new = list(policies_of({**{one.prefix: one for one in old}, prefix: policy}.values()))
     if new == old:
         say(f"the policy for {prefix!r} already has these limits")
+        if stored.suspended:
+            say(SUSPENSION)
         return 0
     for replaced in (one for one in old if one.prefix == prefix):
-        say(f"replaces the policy {_limits(replaced)}")
-    say(f"new policy: {_limits(policy)}")
-    if _change(target, status, old, new, asks=not yes, dry_run=dry_run):
-        say(f"the policy for {prefix!r} is set; the cluster applies it in the background")
+        say(f"replaces the policy {replaced.describe()}")
+    say(f"new policy: {policy.describe()}")
+    if _change(target, stored, new, [prefix], asks=not yes, dry_run=dry_run):
+        outcome = SUSPENSION if stored.suspended else "the cluster applies it in the background"
+        say(f"the policy for {prefix!r} is set; {outcome}")
     return 0
 
 
@@ -123,15 +155,35 @@ def remove(target: Target, prefix: str | None, named: str | None, yes: bool, dry
     Deleted events do not return. If a policy for a shorter prefix takes over, the command asks first.
     """
     prefix = _one_prefix(prefix, named)
-    old, status = run_loop(_read(target))
-    new = [one for one in old if one.prefix != prefix]
-    if new == old:
+    stored = run_loop(_read(target))
+    new = [one for one in stored.policies if one.prefix != prefix]
+    if new == stored.policies:
         raise NotFound(f"no policy has the prefix {prefix!r}; `{to_type('retention', 'list')}` shows them")
-    shorter = [one for one in new if prefix.startswith(one.prefix)]
-    if shorter:
-        say(f"these streams fall back to {_limits(max(shorter, key=lambda one: len(one.prefix)))}")
-    if _change(target, status, old, new, asks=bool(shorter) and not yes, dry_run=dry_run):
-        say(f"the policy for {prefix!r} was removed")
+    if successor := policy_for(tuple(new), prefix):
+        say(f"these streams fall back to {successor.describe()}")
+    if _change(target, stored, new, [prefix], asks=bool(successor) and not yes, dry_run=dry_run):
+        say(f"the policy for {prefix!r} was removed{f'; {SUSPENSION}' if stored.suspended else ''}")
+    return 0
+
+
+@retention.command()
+@target_options
+@_YES
+@_DRY_RUN
+def resume(target: Target, yes: bool, dry_run: bool) -> int:
+    """Resume the policies that a restore has suspended.
+
+    Shows what they will delete, and asks. Until then, `set` and `remove` change the policies without
+    applying any.
+    """
+    stored = run_loop(_read(target))
+    if not stored.suspended:
+        say("retention is not suspended; nothing was changed")
+        return 0
+    _echo_policies(stored.policies)
+    prefixes = [policy.prefix for policy in stored.policies]
+    if _change(target, stored, None, prefixes, asks=bool(prefixes) and not yes, dry_run=dry_run):
+        say("retention is resumed; the cluster applies the policies in the background")
     return 0
 
 
@@ -142,27 +194,26 @@ def _one_prefix(argument: str | None, option: str | None) -> str:
     return given[0]
 
 
-def _limits(policy: RetentionPolicy) -> str:
-    return ", ".join(f"{name} {value!r}" for name, value in policy.as_json().items())
-
-
-async def _read(target: Target) -> tuple[list[RetentionPolicy], ClusterStatus]:
+async def _read(target: Target) -> _Stored:
     async with target.connect() as client:
-        return await client.retention(), ClusterStatus.read(await client.cluster())
+        policies, suspended = await client.retention(), await client.is_retention_suspended()
+        return _Stored(policies, suspended, ClusterStatus.read(await client.cluster()))
 
 
 def _change(
     target: Target,
-    status: ClusterStatus,
-    old: list[RetentionPolicy],
-    new: list[RetentionPolicy],
+    old: _Stored,
+    new: list[RetentionPolicy] | None,
+    prefixes: list[str],
     *,
     asks: bool,
     dry_run: bool,
 ) -> bool:
-    """Show the effect of the change, and store it unless this is a dry run."""
+    """Show the effect of the change, and store it unless this is a dry run. `new` is None to resume."""
+    for warning in scope_warnings(tuple(old.policies if new is None else new), prefixes):
+        say(f"warning: {warning}")
     try:
-        _show(run_loop(_preview(target, status, new)), len(status.partitions))
+        _show(run_loop(_preview(target, old.status, new)), len(old.status.partitions))
     except _NoPreview as error:
         if asks or dry_run:
             raise
@@ -172,36 +223,55 @@ def _change(
         return False
     if asks:
         require_terminal("pass --yes to proceed")
-        click.confirm("Delete these events, and later ones as they expire?", abort=True, err=True)
+        question = "Delete these events, and later ones as they expire?"
+        click.confirm(
+            "Store the change?" if old.suspended and new is not None else question, abort=True, err=True
+        )
 
     async def store() -> None:
         async with target.connect() as client:
-            await client.set_retention(new, replacing=old)
+            if new is None:
+                await client.resume_retention(expected=old.policies)
+            else:
+                await client.set_retention(new, replacing=old.policies)
 
     run_loop(store())
     return True
 
 
 def _show(preview: dict[str, Any], partitions: int) -> None:
+    """A node of commit 74fe1e89 examines only its own replicas, and reports fewer fields."""
     effects, examined = preview["effects"], preview["partitions_examined"]
-    events, streams, held = (sum(one[key] for one in effects) for key in ("events", "streams", "held"))
+    events, streams, held, parked = (
+        sum(one.get(key, 0) for one in effects) for key in ("events", "streams", "held", "held_by_parked")
+    )
+    bound = "at most " if preview.get("is_upper_bound") else ""
+    when = "once retention is resumed" if preview.get("suspended") else "now"
     where = f", in the {examined} of {partitions} partitions examined" if examined < partitions else ""
-    say(f"this deletes {events:,} events of {streams:,} streams now{where}")
+    say(f"this deletes {bound}{counted(events, 'event')} of {counted(streams, 'stream')} {when}{where}")
+    if len(effects) > 1:
+        for one in effects:
+            say(f"  policy for {one['prefix']!r}: {counted(one['events'], 'event')}")
     if held:
-        say(f"{held:,} more events have expired, and wait for consumer groups")
+        say(f"consumer groups hold back {counted(held, 'more expired event')}")
+    if parked:
+        say(f"parked events are the cause for {parked:,}; `allsource groups replay` releases them")
 
 
 async def _preview(
-    target: Target, status: ClusterStatus, policies: list[RetentionPolicy]
+    target: Target, status: ClusterStatus, policies: list[RetentionPolicy] | None
 ) -> dict[str, Any]:
     """The result of a dry run on the first node that can serve it."""
-    body, headers = encode_policies(tuple(policies)), {"Content-Type": "application/json"}
+    method, path, body = "POST", "/v1/retention/resume", b""
+    if policies is not None:
+        method, path, body = "PUT", "/v1/retention", encode_policies(tuple(policies))
+    headers = {"Content-Type": "application/json"}
     timeout, failures = aiohttp.ClientTimeout(total=PREVIEW_S, connect=target.timeout_s), []
     async with target.web.session(timeout, status.founding_id) as http:
         for node in sorted(status.nodes, key=lambda one: one.state != UP):
-            url = target.web.url(node.http_address, "/v1/retention?dry_run=true")
+            url = target.web.url(node.http_address, f"{path}?dry_run=true")
             try:
-                async with http.put(url, data=body, headers=headers) as response:
+                async with http.request(method, url, data=body, headers=headers) as response:
                     answer = await response.json()
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
                 failures.append(f"{node.id}: {why_no_response(error)}")

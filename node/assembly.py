@@ -79,6 +79,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import Faults, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
+from allsource.node.retention.peers import PeerRequests
 from allsource.node.scavenging import Scavenging
 from allsource.node.status import shared
 from allsource.storage.interface import Storage
@@ -360,6 +361,7 @@ def build_node(
             admission,
             partial(formats.check_newcomer, peers=links),
             _console(settings, bootstrap, address_book),
+            PeerRequests(participation.view.http_addresses_of_peers, settings.secret, dials_with),
         ),
         *http_at,
         limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
@@ -470,6 +472,7 @@ def _http_app(
     admission: Admission,
     check_old_node: OldNodeCheck,
     console: ConsoleSite | None,
+    peers: PeerRequests,
 ) -> web.Application:
     limits = settings.limits
     checkpoints = Checkpoints(
@@ -522,6 +525,7 @@ def _http_app(
         insecure=participation.view.insecure_callers if transition_of(settings) else None,
         counts_plain=settings.tls.is_optional,
         retention=lambda: participation.member.retention if participation.member is not None else None,
+        peers=peers,
         check_old_node=check_old_node,
         activity=lambda: participation.member.activity if participation.member is not None else None,
         console=console,

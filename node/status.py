@@ -134,6 +134,15 @@ class NodeStatus:
         known = self._map().member(node_id)
         return None if known is None else (known.host, known.port, known.http_port)
 
+    def http_addresses_of_peers(self) -> dict[str, str]:
+        """The HTTP address of each other member that is up."""
+        nodes = map(self._node, self._map().members)
+        return {
+            one["id"]: one["http_address"]
+            for one in nodes
+            if one["state"] == UP and one["id"] != self._node_id
+        }
+
     @property
     def damaged(self) -> Mapping[int, str]:
         """The partitions whose local replica is corrupt, with what was found."""
@@ -164,6 +173,7 @@ class NodeStatus:
             "insecure_calls": self.insecure_calls(),
             "clock_warnings": member.clock_watch.warnings() if member is not None else [],
             "retention_holds": [one._asdict() for one in member.retention.holds] if member else [],
+            "suspended_policies": self._suspended_policies(),
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
             "has_deletions": self._storage.has_deletions,
@@ -172,6 +182,12 @@ class NodeStatus:
             "partitions": [self._partition(newest, p) for p in range(newest.partitions)],
             "moves": [_move(one) for one in self._moves()],
         }
+
+    def _suspended_policies(self) -> list[dict[str, Any]] | None:
+        member = self._member()
+        if member is None or not member.retention.stored.suspended:
+            return None
+        return [policy.as_json() for policy in member.retention.stored.policies]
 
     def _node(self, one: MapMember) -> dict[str, Any]:
         node_id, member, at = one.id, self._member(), self.locate(one)
@@ -354,12 +370,14 @@ class NodeStatus:
 
     def retention_figures(self) -> RetentionMetrics:
         """What retention has deleted, and what consumer groups hold back."""
-        member, held = self._member(), Counter[str]()
+        member, held, by_parked = self._member(), Counter[str](), Counter[str]()
         if member is None:
-            return RetentionMetrics(0, held)
+            return RetentionMetrics(0, held, by_parked, False)
         for hold in member.retention.holds:
             held[hold.group] += hold.events
-        return RetentionMetrics(member.retention.deleted_events, held)
+            by_parked[hold.group] += hold.by_parked
+        retention = member.retention
+        return RetentionMetrics(retention.deleted_events, held, by_parked, retention.stored.suspended)
 
     def clock_figures(self) -> ClockMetrics:
         """The state of the clocks."""

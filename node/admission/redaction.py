@@ -35,7 +35,12 @@ HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
 _AFTER_SYSTEM_STREAMS = f"{OWN}\U0010ffff"
 """Sorts after the name of every system stream."""
-_INSTRUMENTS: dict[str, Any] = {"stored_bytes": 0, "insecure_calls": None, "retention_holds": []}
+_INSTRUMENTS: dict[str, Any] = {
+    "stored_bytes": 0,
+    "insecure_calls": None,
+    "retention_holds": [],
+    "suspended_policies": None,
+}
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 
 Reply = Callable[[Result | AllsourceError], None]

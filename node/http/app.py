@@ -49,6 +49,7 @@ from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.retention.peers import PeerRequests
 from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
@@ -97,6 +98,7 @@ def make_app(
     insecure: InsecureCallers | None = None,
     counts_plain: bool = False,
     retention: Callable[[], Retention | None] = lambda: None,
+    peers: PeerRequests | None = None,
     scavenging: Scavenging | None = None,
     check_old_node: OldNodeCheck | None = None,
     backups: Backups | None = None,
@@ -112,7 +114,7 @@ def make_app(
     - `scavenging` enables `/v1/scavenge`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
     - `check_old_node` decides whether a node of release 103af6a may join.
-    - `retention` previews changes of the retention policies.
+    - `retention` previews changes of the retention policies, with the help of its `peers`.
     - `console` enables `/ui/`, and cross-origin requests from the members' pages.
     - `activity` returns the recent history of the cluster, or None until the node has joined.
     - `hosts` are the accepted `Host` names.
@@ -144,7 +146,7 @@ def make_app(
         *Groups(service, limits, partitions, admission).routes(),
         *me_routes(callers),
     ]
-    routes += retention_routes(service, limits, audit, retention)
+    routes += retention_routes(service, limits, audit, retention, partitions, peers)
     routes += activity_routes(activity)
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)

@@ -68,6 +68,7 @@ ROLE_OF: Mapping[str, Role | None] = {
     "POST /v1/groups/{name}/skip": None,
     "GET /v1/retention": None,
     "PUT /v1/retention": None,
+    "POST /v1/retention/resume": None,
     "GET /v1/me": None,
     "GET /v1/cluster": None,
     "GET /v1/cluster/activity": None,

@@ -1,12 +1,17 @@
-"""`/v1/retention`: read and replace the retention policies.
+"""`/v1/retention`: read, replace and resume the retention policies.
 
-The version of the policies is the `ETag`. A `PUT` with `If-Match` changes nothing unless it is current.
+The version of the policies is the `ETag`. A change with `If-Match` does nothing unless it is current.
+
+A dry run covers the whole cluster. A node that lacks a current replica of some partition repeats the
+request to its peers, with `local=true`. Each node measures `max_bytes` over its own replicas, so their
+results for one partition can differ, and the largest counts.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import chain
 from typing import Annotated, Any, NotRequired, TypedDict
 
 import msgspec
@@ -14,21 +19,36 @@ from aiohttp import web
 
 from allsource.config.schema import Limits
 from allsource.node.admission.pipeline import Service
-from allsource.node.http.bodies import read_body
+from allsource.node.http.bodies import read_body, read_bytes
 from allsource.node.http.callers import SIGNED_BYTES_MAX, caller_of
 from allsource.node.http.errors import PreconditionFailed
 from allsource.node.http.queries import Query
 from allsource.node.http.responses import respond
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.internal import within
-from allsource.node.retention.policies import authorize, change_policies, read_policies
-from allsource.node.retention.service import Retention
-from allsource.storage.model.append import policy_request
+from allsource.node.retention.peers import PeerRequests
+from allsource.node.retention.policies import affected_prefixes, authorize, change_policies, read_policies
+from allsource.node.retention.service import Effect, Retention
+from allsource.storage.model.append import AppendPart, AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import NoOwner, Overloaded, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    InvalidRequest,
+    NoOwner,
+    Overloaded,
+    Unavailable,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.events import new_event_id
-from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
-from allsource.storage.model.retention import POLICIES_MAX, Policies, changed_prefixes, policies_of
+from allsource.storage.model.partition import POLICY_STREAM, STREAM_ID_BYTES_MAX
+from allsource.storage.model.retention import (
+    POLICIES_MAX,
+    RESUMED,
+    StoredPolicies,
+    encode_policies,
+    policies_of,
+    policy_chunks,
+    scope_warnings,
+)
 
 _Limit = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 
@@ -49,27 +69,57 @@ class PolicyList(msgspec.Struct, forbid_unknown_fields=True):
     """All retention policies of the cluster."""
 
     policies: Annotated[list[Policy], msgspec.Meta(max_length=POLICIES_MAX)]
+    suspended: Annotated[
+        bool, msgspec.Meta(description="Ignored, so that the response to a `GET` is a valid body.")
+    ] = False
+
+
+class StoredPolicyList(TypedDict):
+    """All retention policies of the cluster. After a restore they are `suspended`, and delete nothing."""
+
+    policies: list[Policy]
+    suspended: NotRequired[bool]
 
 
 class PolicyEffect(TypedDict):
-    """What a policy would delete now. `held` counts further events that wait for consumer groups."""
+    """What a policy would delete now. `held` counts further events that wait for consumer groups, and
+    `held_by_parked` those of them that are parked or follow a parked event."""
 
     prefix: str
     streams: int
     events: int
     held: int
+    held_by_parked: int
 
 
-class PoliciesSet(TypedDict):
-    """The policies. A dry run adds their effects in the partitions of which this node has a replica."""
+class PartitionEffects(TypedDict):
+    """The effects in one partition."""
 
-    policies: list[Policy]
+    partition: int
+    effects: list[PolicyEffect]
+
+
+class PoliciesSet(StoredPolicyList):
+    """The policies. A dry run adds their effects."""
+
     effects: NotRequired[list[PolicyEffect]]
     partitions_examined: NotRequired[int]
+    is_upper_bound: NotRequired[bool]
+    warnings: NotRequired[list[str]]
+    by_partition: NotRequired[list[PartitionEffects]]
+
+
+class _PeerPreview(msgspec.Struct):
+    by_partition: list[PartitionEffects]
 
 
 def retention_routes(
-    service: Service, limits: Limits, audit: Audit, retention: Callable[[], Retention | None]
+    service: Service,
+    limits: Limits,
+    audit: Audit,
+    retention: Callable[[], Retention | None],
+    partitions: int,
+    peers: PeerRequests | None,
 ) -> list[web.RouteDef]:
     """The routes. `retention` returns None until this node has joined."""
     previewing = asyncio.Lock()
@@ -78,52 +128,115 @@ def retention_routes(
         submit, caller = within(service.submit, Query(request).timeout_ms(limits)), caller_of(request)
         if not caller.user.has("ops"):
             authorize(caller.user, [])
-        policies, version = await read_policies(submit)
+        stored = await read_policies(submit)
         caller.check_again()
-        return _respond(request, policies, version)
+        return _respond(request, stored)
 
-    async def put(request: web.Request) -> web.Response:
-        query, caller = Query(request, "dry_run"), caller_of(request)
-        is_dry = not query.choice("dry_run", "false", "true")
+    async def change(request: web.Request) -> web.Response:
+        query, caller = Query(request, "dry_run", "local"), caller_of(request)
+        is_dry, is_local = (not query.choice(name, "false", "true") for name in ("dry_run", "local"))
+        if is_local and not is_dry:
+            raise InvalidRequest("query parameter 'local' needs dry_run=true; nothing was changed")
         submit = within(service.submit, query.timeout_ms(limits))
-        body = (await read_body(request, SIGNED_BYTES_MAX)).decoded(PolicyList)
-        policies = policies_of(map(msgspec.structs.asdict, body.policies))
+        given = None
+        if resumes := request.method == "POST":
+            if (await read_bytes(request, SIGNED_BYTES_MAX)).strip() not in (b"", b"{}"):
+                raise InvalidRequest("this route takes no body; nothing was changed")
+        else:
+            body = (await read_body(request, SIGNED_BYTES_MAX)).decoded(PolicyList)
+            given = policies_of(map(msgspec.structs.asdict, body.policies))
         while True:
-            old, version = await read_policies(submit)
+            old = await read_policies(submit)
             caller.check_again()
-            if not _matches(request, version):
-                authorize(caller.user, [])
+            authorize(caller.user, [])
+            if not _matches(request, old.version):
                 raise PreconditionFailed(
-                    f'If-Match is not the current ETag, "{version}" with its quotes; nothing was changed.'
-                    " Read the policies again, and repeat the change"
+                    f'If-Match is not the current ETag, "{old.version}" with its quotes; nothing was'
+                    " changed. Read the policies again, and repeat the change"
                 )
+            policies = old.policies if given is None else given
+            new = StoredPolicies(policies, old.version, old.suspended and not resumes)
             if is_dry:
-                prefixes = changed_prefixes(old, policies)
+                prefixes = affected_prefixes(old, policies, resumes=resumes and old.suspended)
                 authorize(caller.user, prefixes)
-                return _respond(request, policies, version, **await preview(policies, prefixes))
-            if policies == old:
-                authorize(caller.user, [])
-                return _respond(request, policies, version)
-            change = policy_request(policies, new_event_id(), version)
+                return _respond(request, new, **await preview(request, new, prefixes, is_local=is_local))
+            if new == old:
+                return _respond(request, old)
+            chunks = policy_chunks(policies, new_event_id(), RESUMED if resumes else b"")
+            append = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
             try:
-                await change_policies(submit, audit, caller.user, request.remote or "", change)
+                await change_policies(submit, audit, caller.user, request.remote or "", append)
             except WrongExpectedVersion:
                 continue
-            return _respond(request, policies, version + 1)
+            return _respond(request, new._replace(version=old.version + 1))
 
-    async def preview(policies: Policies, changed: list[str]) -> dict[str, Any]:
-        """The effects under the changed prefixes, which are all that the caller is authorized for."""
+    async def preview(
+        request: web.Request, new: StoredPolicies, prefixes: list[str], *, is_local: bool
+    ) -> dict[str, Any]:
+        """The effects under these prefixes, which are all that the caller is authorized for."""
         if (node := retention()) is None:
             raise NoOwner("this node has not joined the cluster yet")
         if previewing.locked():
             raise Overloaded("another dry run is in progress on this node; try again when it has ended")
         if refusal := node.refusal():
             raise refusal
+        under = tuple(prefixes)
         async with previewing:
-            effects, partitions = await node.preview(policies, tuple(changed))
-        return {"effects": [one._asdict() for one in effects], "partitions_examined": partitions}
+            found = await node.preview(new.policies, under)
+        is_partial = len(found) < partitions
+        has_size = any(policy.size and policy.prefix.startswith(under) for policy in new.policies)
+        more: dict[str, Any] = {}
+        if is_local:
+            more["by_partition"] = [
+                {"partition": partition, "effects": [one._asdict() for one in effects]}
+                for partition, effects in sorted(found.items())
+            ]
+        elif is_partial:
+            failures = await add_peers(request, new, found)
+            if len(found) < partitions or (failures and has_size):
+                raise _incomplete(sorted(set(range(partitions)) - found.keys()), failures)
+        sums = {policy.prefix: Effect(policy.prefix) for policy in new.policies if policy.prefix in under}
+        for effect in chain.from_iterable(found.values()):
+            sums[effect.prefix] = sums.get(effect.prefix, Effect(effect.prefix)).plus(effect)
+        return {
+            "effects": [one._asdict() for one in sums.values()],
+            "partitions_examined": len(found),
+            "is_upper_bound": is_partial and has_size and not is_local,
+            "warnings": scope_warnings(new.policies, prefixes),
+            **more,
+        }
 
-    return [web.get("/v1/retention", get), web.put("/v1/retention", put)]
+    async def add_peers(
+        request: web.Request, new: StoredPolicies, found: dict[int, list[Effect]]
+    ) -> list[str]:
+        """Merge the peers' previews into `found`, and return their failures."""
+        if peers is None:
+            return []
+        body = encode_policies(new.policies) if request.method == "PUT" else b""
+        target = f"{request.path}?dry_run=true&local=true"
+        responses, failures = await peers.ask(request.method, target, body, f'"{new.version}"')
+        for response in responses:
+            for part in msgspec.json.decode(response, type=_PeerPreview).by_partition:
+                every = [*found.get(part["partition"], ()), *(Effect(**one) for one in part["effects"])]
+                every.sort(key=lambda one: (one.events, one.held))
+                found[part["partition"]] = list({one.prefix: one for one in every}.values())
+        return failures
+
+    return [
+        web.get("/v1/retention", get),
+        web.put("/v1/retention", change),
+        web.post("/v1/retention/resume", change),
+    ]
+
+
+def _incomplete(unexamined: list[int], failures: list[str]) -> Unavailable:
+    reasons = failures
+    if unexamined:
+        reasons = [
+            f"no current replica of partition {', '.join(map(str, unexamined))} responded",
+            *failures,
+        ]
+    return Unavailable(f"the dry run cannot cover the whole cluster: {'; '.join(reasons)}")
 
 
 def _matches(request: web.Request, version: int) -> bool:
@@ -132,6 +245,8 @@ def _matches(request: web.Request, version: int) -> bool:
     return any(tag.strip() in ("*", f'"{version}"', f'W/"{version}"') for tag in tags)
 
 
-def _respond(request: web.Request, policies: Policies, version: int, **more: Any) -> web.Response:
-    body = {"policies": [policy.as_json() for policy in policies], **more}
-    return respond(request, body, headers={"ETag": f'"{version}"'})
+def _respond(request: web.Request, stored: StoredPolicies, **more: Any) -> web.Response:
+    body = {"policies": [policy.as_json() for policy in stored.policies], **more}
+    if stored.suspended:
+        body["suspended"] = True
+    return respond(request, body, headers={"ETag": f'"{stored.version}"'})

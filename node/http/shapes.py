@@ -253,6 +253,7 @@ class RetentionHold(TypedDict):
     group: str
     prefix: str
     events: _Count
+    by_parked: Annotated[_Count, Meta(description="How many of them are parked or follow a parked event.")]
 
 
 class ClusterView(TypedDict):
@@ -275,6 +276,10 @@ class ClusterView(TypedDict):
     ]
     clock_warnings: list[str]
     retention_holds: list[RetentionHold]
+    suspended_policies: Annotated[
+        list[dict[str, Any]] | None,
+        Meta(description="The retention policies, while a restore has suspended them."),
+    ]
     replication_factor: int
     map_version: int
     has_deletions: Annotated[

@@ -92,6 +92,8 @@ class RetentionMetrics(NamedTuple):
 
     deleted: int
     held: Mapping[str, int]
+    held_by_parked: Mapping[str, int]
+    is_suspended: bool
 
 
 class NodeView(Protocol):
@@ -532,14 +534,25 @@ def _retention(figures: RetentionMetrics) -> Iterator[Metric]:
         "Events that this node, as a leader, deleted under a retention policy.",
         figures.deleted,
     )
+    yield GaugeMetricFamily(
+        "allsource_retention_suspended",
+        "1 while the retention policies are suspended after a restore.",
+        int(figures.is_suspended),
+    )
     held = GaugeMetricFamily(
         "allsource_retention_held_events",
         "Expired events in this node's replicas that wait for the consumer group.",
         labels=["group"],
     )
+    by_parked = GaugeMetricFamily(
+        "allsource_retention_held_by_parked_events",
+        "Those of the held events that are parked, or follow a parked event.",
+        labels=["group"],
+    )
     for name, events in sorted(figures.held.items()):
         held.add_metric([name], events)
-    yield held
+        by_parked.add_metric([name], figures.held_by_parked[name])
+    yield from (held, by_parked)
 
 
 def _peers(states: Mapping[str, str]) -> Metric:

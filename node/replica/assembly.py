@@ -189,7 +189,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
             service.submit,
             refusal=context.deletion_refusal,
             steady_us=clocks.steady,
-            cluster_us=lambda: _median_us(cluster_clock, clocks, len(reconciler.map.members)),
+            earliest_us=lambda: _earliest_us(cluster_clock, clocks, len(reconciler.map.members)),
+            timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
             log=log,
         )
         activity = ActivityRecorder(
@@ -276,12 +277,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
     return driver.work
 
 
-def _median_us(cluster_clock: ClusterClock, clocks: Clocks, members: int) -> int:
-    """The median of the nodes' clocks, or 0 while this node has peers and knows only its own clock."""
-    wall_us, now = clocks.wall(), clocks.steady()
-    if members > 1 and not cluster_clock.peer_differences(wall_us, now):
-        return 0
-    return wall_us - cluster_clock.difference(wall_us, now)
+def _earliest_us(cluster_clock: ClusterClock, clocks: Clocks, members: int) -> int:
+    """The time by which events expire, or 0 while this node has peers and knows only its own clock."""
+    return clocks.wall() if members == 1 else cluster_clock.earliest(clocks.wall(), clocks.steady())
 
 
 def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, PartitionState]) -> None:

@@ -1,8 +1,11 @@
 """Reads and changes the cluster's retention policies, for both APIs.
 
-A change replaces all policies, and needs the role `delete` under each prefix whose policy differs. That
-depends on the stored policies, so `admission.authorization` cannot decide it. The change expects the
+A change replaces all policies, and needs the role `delete` under each prefix where it can delete events.
+That depends on the stored policies, so `admission.authorization` cannot decide it. The change expects the
 version that it was compared with, and so cannot overwrite a policy that was not compared.
+
+Suspended policies stay suspended unless the change asks to resume them. The node enforces that, so it also
+holds for older client libraries.
 """
 
 from __future__ import annotations
@@ -15,21 +18,35 @@ from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.internal import SubmitOwn, asked
-from allsource.storage.model.append import policies_set_by
+from allsource.storage.model.append import AppendPart, policies_set_by
+from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import POLICY_STREAM
-from allsource.storage.model.retention import Policies, changed_prefixes, stored_policies
+from allsource.storage.model.retention import (
+    RESUMED,
+    SUSPENDED,
+    Policies,
+    StoredPolicies,
+    changed_prefixes,
+    policy_chunks,
+)
 
 
-async def read_policies(submit: SubmitOwn, version: int = 0) -> tuple[Policies, int]:
-    """The policies and their version, by a linearizable read: the newest, or those up to `version`."""
+async def read_policies(submit: SubmitOwn, version: int = 0) -> StoredPolicies:
+    """The policies, by a linearizable read: the newest, or those up to `version`."""
     try:
         page = await asked(submit, ReadStream(POLICY_STREAM, version, 1, forward=False), StreamPage)
     except NotFound:
-        return (), 0
+        return StoredPolicies()
     events = page.events()
-    return (stored_policies(events[0].type, events[0].data), events[0].version) if events else ((), 0)
+    return StoredPolicies.of(events[0]) if events else StoredPolicies()
+
+
+def affected_prefixes(old: StoredPolicies, new: Policies, *, resumes: bool) -> list[str]:
+    """The prefixes under which a change can delete events."""
+    resumed = [policy.prefix for policy in new] if resumes else []
+    return sorted({*changed_prefixes(old.policies, new), *resumed})
 
 
 def authorize(user: User, prefixes: list[str]) -> None:
@@ -51,7 +68,11 @@ async def change_policies(
     what = "set retention policies"
     try:
         authorize(user, [])
-        result, prefixes = await _store(submit, user, request)
+        new, part = policies_set_by(request), request.parts[0]
+        event_id, _, _, metadata, _ = unpack_chunks(part.chunks)[0]
+        if resumes := metadata == RESUMED:
+            what = "resume retention policies"
+        result, prefixes = await _store(submit, user, new, event_id, part.expected, resumes=resumes)
     except AllsourceError as error:
         audit.acted(user.name, address, what, error.code)
         raise
@@ -62,20 +83,21 @@ async def change_policies(
     return result
 
 
-async def _store(submit: SubmitOwn, user: User, request: AppendRequest) -> tuple[AppendResult, list[str]]:
-    new, part = policies_set_by(request), request.parts[0]
+async def _store(
+    submit: SubmitOwn, user: User, new: Policies, event_id: bytes, expected: int, *, resumes: bool
+) -> tuple[AppendResult, list[str]]:
     while True:
-        old, version = await read_policies(submit, max(part.expected, 0)) if part.expected else ((), 0)
-        if part.expected not in (ANY, version):
-            raise WrongExpectedVersion(POLICY_STREAM, part.expected, version)
-        prefixes = changed_prefixes(old, new)
+        old = await read_policies(submit, max(expected, 0)) if expected else StoredPolicies()
+        if expected not in (ANY, old.version):
+            raise WrongExpectedVersion(POLICY_STREAM, expected, old.version)
+        prefixes = affected_prefixes(old, new, resumes=resumes)
         authorize(user, prefixes)
+        chunks = policy_chunks(new, event_id, RESUMED if resumes else SUSPENDED if old.suspended else b"")
         try:
-            return await asked(
-                submit, AppendRequest((part._replace(expected=version),)), AppendResult
-            ), prefixes
+            request = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
+            return await asked(submit, request, AppendResult), prefixes
         except WrongExpectedVersion:
-            if part.expected != ANY:
+            if expected != ANY:
                 raise
 
 

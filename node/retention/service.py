@@ -2,7 +2,8 @@
 
 A round plans over this node's committed log (`storage.model.retention_plan`), and submits the truncations
 of the partitions that it leads as any client would. A truncation names a version, so it stays correct if
-the leader changes meanwhile. Before each batch, the round confirms that the policies are still the same.
+the leader changes meanwhile. Before each batch, the round confirms that the policies are still the same,
+and leaves out the streams that a consumer group may need again.
 
 Until the first policy is set, a node with a replica of the policies' partition makes no request.
 """
@@ -10,30 +11,39 @@ Until the first policy is set, a node with a replica of the policies' partition 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.protocol.requests import AppendResult
+from allsource.cluster.protocol.requests import (
+    AppendResult,
+    MarkState,
+    PartitionPage,
+    ReadMark,
+    ReadPartition,
+)
 from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitOwn, asked, together
-from allsource.node.retention.groups import existing_groups, positions_of
+from allsource.node.retention.groups import GroupProgress, existing_groups
 from allsource.node.retention.policies import read_policies
 from allsource.storage.interface import Storage
 from allsource.storage.model.append import deletion_request
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
+from allsource.storage.model.forced import RESTORED
+from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
-from allsource.storage.model.retention import Policies
-from allsource.storage.model.retention_plan import Expired, GroupPosition, Planner
+from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
+from allsource.storage.model.retention_plan import Expired, GroupPosition, Planner, policies_at
 
 LOOK_US = 500_000
-"""How often the local log is checked for new policies."""
+"""The shortest time between the starts of two rounds."""
 PAUSE_US = 2_000_000
 """The shortest pause between two rounds. After a long round, the pause is three times as long as it."""
 IDLE_PAUSE_US = 15_000_000
@@ -43,23 +53,45 @@ REST_S = 0.006
 """A background round rests this long after each slice of work."""
 BATCH = 64
 """The most truncations in flight."""
+CATCH_UP_US = 2_000_000
+"""How long a replica may take to reach its leader's state before it counts as outdated."""
 
 
 class Hold(NamedTuple):
-    """A consumer group keeps `events` expired events of the policy for `prefix` from being deleted."""
+    """A consumer group keeps `events` expired events of the policy for `prefix` from being deleted. Of
+    these, `by_parked` are parked or follow a parked event of their stream."""
 
     group: str
     prefix: str
     events: int
+    by_parked: int = 0
 
 
 class Effect(NamedTuple):
     """What the policy for `prefix` would delete now, and how many events groups would hold back."""
 
     prefix: str
-    streams: int
-    events: int
-    held: int
+    streams: int = 0
+    events: int = 0
+    held: int = 0
+    held_by_parked: int = 0
+
+    def plus(self, other: Effect) -> Effect:
+        """The sum of two effects of one policy."""
+        return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))
+
+
+class _Round(NamedTuple):
+    """One run of a planner."""
+
+    planner: Planner
+    progress: GroupProgress
+    hosted: Mapping[int, object]
+    """The Raft groups whose logs it reads."""
+    names: Sequence[str]
+    """The consumer groups that it waits for."""
+    groups: dict[int, list[GroupPosition]]
+    """Their progress by partition, which the run fills in."""
 
 
 class Retention:
@@ -74,31 +106,37 @@ class Retention:
         *,
         refusal: Callable[[], AllsourceError | None],
         steady_us: Callable[[], int],
-        cluster_us: Callable[[], int],
+        earliest_us: Callable[[], int],
+        timestamp_us: Callable[[], int],
         log: FilteringBoundLogger,
     ) -> None:
         """`hosted` is a live view of the Raft groups on this node. `refusal` returns why deletion is
-        not allowed now. `cluster_us` returns the cluster's median time, or 0 if it is unknown."""
+        not allowed now. Rounds use `earliest_us`, a time that has certainly passed, or 0. A preview uses
+        `timestamp_us`, the time of a new event, so that a slow clock hides nothing."""
         self._storage = storage
         self._replicas = replicas
         self._hosted = hosted
         self._submit = submit
         self.refusal = refusal
         self._steady_us = steady_us
-        self._cluster_us = cluster_us
+        self._earliest_us = earliest_us
+        self._timestamp_us = timestamp_us
         self._log = log
         self._failures = LogBackoff(steady_us)
-        self._planner = Planner(storage, ())
-        self._planned: dict[int, object] = {}
-        """The Raft groups whose logs the planner has seen."""
+        self._last = _Round(Planner(storage, ()), GroupProgress(storage), {}, (), {})
+        """The newest round, whose caches the next one uses."""
         self._lock = asyncio.Lock()
         self._is_awaited = 0
         """The number of callers that wait for a round. A round does not rest while there are any."""
         self._task: asyncio.Task[None] | None = None
         self._look_at = 0
-        self._round_at = steady_us() + IDLE_PAUSE_US
-        self._local = 0, 0
-        """The commit index of the policies' partition at the last look, and their version there."""
+        self._round_at = steady_us() + (0 if storage.get_meta(RESTORED) else IDLE_PAUSE_US)
+        self._seen_commit = 0
+        """The commit index of the policies' partition at the last look."""
+        self._started_version = 0
+        """The version of the policies when the last background round started."""
+        self.stored = StoredPolicies()
+        """The newest policies that this node knows of."""
         self.holds: list[Hold] = []
         """What the last round found in this node's replicas."""
         self.deleted_events = 0
@@ -106,15 +144,14 @@ class Retention:
     def look(self) -> None:
         """Start a round if one is due."""
         now = self._steady_us()
-        if now < self._look_at or (self._task is not None and not self._task.done()):
-            return
-        self._look_at = now + LOOK_US
         try:
             is_due = self._is_due(now)
         except AllsourceError as error:
             self._failed(error)
             return
-        if is_due and self.refusal() is None:
+        is_running = self._task is not None and not self._task.done()
+        if is_due and not is_running and now >= self._look_at and self.refusal() is None:
+            self._look_at, self._started_version = now + LOOK_US, self.stored.version
             self._task = asyncio.get_running_loop().create_task(self._in_background(), name="retention")
 
     def stop(self) -> None:
@@ -132,36 +169,46 @@ class Retention:
         finally:
             self._is_awaited -= 1
 
-    async def preview(self, policies: Policies, under: tuple[str, ...]) -> tuple[list[Effect], int]:
-        """What these policies would delete now from the streams with a prefix in `under`. Only this node's
-        replicas count, and their number is returned too."""
-        hosted = self._data_groups()
-        streams, events, held = Counter[str](), Counter[str](), Counter[str]()
-        async with aclosing(self._plan(Planner(self._storage, policies), hosted, exact=True)) as plan:
+    async def preview(self, policies: Policies, under: tuple[str, ...]) -> dict[int, list[Effect]]:
+        """What these policies would delete now from the streams with a prefix in `under`, in each
+        partition of which this node has a current replica."""
+        names = await self._groups_for(policies)
+        hosted = await self._current(self._data_groups(), names)
+        run = _Round(Planner(self._storage, policies), GroupProgress(self._storage), hosted, names, {})
+        effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
+        async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
             async for one in plan:
                 if one.stream.startswith(under):
-                    streams[one.prefix] += one.events > 0
-                    events[one.prefix] += one.events
-                    held[one.prefix] += one.held
-        prefixes = [one.prefix for one in policies if one.prefix in under or one.prefix in events]
-        return [Effect(one, streams[one], events[one], held[one]) for one in prefixes], len(hosted)
+                    found = Effect(
+                        one.prefix, one.events > 0, one.events, one.held, one.held * one.is_parked
+                    )
+                    sums = effects[one.partition]
+                    sums[one.prefix] = sums.get(one.prefix, Effect(one.prefix)).plus(found)
+        return {partition: list(sums.values()) for partition, sums in effects.items()}
 
     def _is_due(self, now: int) -> bool:
         partition = partition_of(POLICY_STREAM, self._storage.partition_count)
         if partition not in self._hosted:
             return now >= self._round_at
-        commit, (seen, version) = self._replicas.commit_index(partition), self._local
-        if commit != seen:
+        commit = self._replicas.commit_index(partition)
+        if commit != self._seen_commit:
+            self._seen_commit = commit
             head = self._storage.head(partition, POLICY_STREAM)
-            if head is None or head.index <= commit:
-                self._local = commit, head.version if head else 0
-        return self._local[1] != version or (version > 0 and now >= self._round_at)
+            if head is not None and head.version > self.stored.version:
+                self._learn(policies_at(self._storage, commit))
+        version = self.stored.version
+        return version != self._started_version or (version > 0 and now >= self._round_at)
+
+    def _learn(self, stored: StoredPolicies) -> StoredPolicies:
+        if stored.version > self.stored.version:
+            self.stored = stored
+        return stored
 
     async def _in_background(self) -> None:
         began, pause_us = self._steady_us(), PAUSE_US
         try:
             await self._round(exact=False)
-            if not self._planner.policies:
+            if not (self.stored.policies or self.stored.suspended):
                 pause_us = IDLE_PAUSE_US
         except AllsourceError as error:
             self._failed(error)
@@ -181,30 +228,47 @@ class Retention:
 
     async def _attempt(self, *, exact: bool) -> bool:
         """Returns False if the policies changed meanwhile."""
-        policies, version = await read_policies(self._submit)
-        hosted = self._data_groups()
-        is_new = policies != self._planner.policies
-        if is_new or not self._still_hosts(self._planned):
-            self._planner = Planner(self._storage, policies)
-        self._planned = hosted
-        held: Counter[tuple[str, str]] = Counter()
+        stored = self._learn(await read_policies(self._submit))
+        policies = () if stored.suspended else stored.policies
+        names, hosted = await self._groups_for(policies), self._data_groups()
+        if any(policy.size for policy in policies):  # an outdated replica may count deleted events
+            hosted = await self._current(hosted, ())
+        planner, progress = self._last.planner, self._last.progress
+        is_new = policies != planner.policies
+        if is_new or not self._still_hosts(self._last.hosted):
+            planner, progress = Planner(self._storage, policies), GroupProgress(self._storage)
+        self._last = run = _Round(planner, progress, hosted, names, {})
+        # Followers plan too if a group can hold events back, so that every node's status names the group.
+        partitions = [one for one in hosted if names or self._replicas.is_leader(one)]
+        held: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
         batch: list[Expired] = []
-        async with aclosing(self._plan(self._planner, hosted, exact=exact or is_new)) as plan:
+        async with aclosing(self._plan(run, self._earliest_us, partitions, exact=exact or is_new)) as plan:
             async for one in plan:
-                held[one.held_by, one.prefix] += one.held
+                if one.held:
+                    held[one.held_by, one.prefix][one.is_parked] += one.held
                 if one.events and self._replicas.is_leader(one.partition):
                     batch.append(one)
-                if len(batch) == BATCH and not await self._truncate(batch, version):
+                if len(batch) == BATCH and not await self._truncate(run, batch, stored.version):
                     return False
-        self.holds = [Hold(*key, events) for key, events in sorted(held.items()) if events]
-        return not batch or await self._truncate(batch, version)
+        self.holds = [Hold(*key, counts.total(), counts[True]) for key, counts in sorted(held.items())]
+        return not batch or await self._truncate(run, batch, stored.version)
 
-    async def _truncate(self, batch: list[Expired], version: int) -> bool:
+    async def _truncate(self, run: _Round, batch: list[Expired], version: int) -> bool:
         """Commit and clear the batch. Returns False instead if the policies no longer have this version."""
-        if (await read_policies(self._submit))[1] != version:
+        policies = run.planner.policies
+        names = await self._groups_for(policies)
+        if (await read_policies(self._submit)).version != version:
             return False
 
         async def truncate(one: Expired) -> None:
+            policy, planned = policy_for(policies, one.stream), run.groups[one.partition]
+            assert policy is not None
+            # Nothing is awaited between this check and the request, which is queued behind the log's end.
+            if not self._replicas.is_leader(one.partition) or (
+                policy.wait_for_groups
+                and run.progress.may_need_more(one.partition, one.stream, planned, names)
+            ):
+                return
             command, partitions = truncation(one.stream, one.before), self._storage.partition_count
             await asked(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
             self.deleted_events += one.events
@@ -213,16 +277,53 @@ class Retention:
         batch.clear()
         return True
 
+    async def _groups_for(self, policies: Policies) -> list[str]:
+        if not any(policy.wait_for_groups for policy in policies):
+            return []
+        return await existing_groups(self._submit, self._storage.partition_count)
+
+    async def _current(self, hosted: Mapping[int, object], names: Sequence[str]) -> dict[int, object]:
+        """Those replicas that soon have their leader's events, and its positions of these groups."""
+
+        async def is_current(partition: int) -> bool:
+            try:
+                page = await asked(self._submit, ReadPartition(partition, NUMBER_MAX, 1), PartitionPage)
+                marks = [
+                    await asked(self._submit, ReadMark(partition, mark_of_group(one)), MarkState)
+                    for one in names
+                ]
+            except Unavailable:
+                return False
+            last, deadline = page.last_position, self._steady_us() + CATCH_UP_US
+            while self._hosted.get(partition) is hosted[partition] and self._steady_us() < deadline:
+                index = self._storage.index_of_position(partition, last) if last else 0
+                commit = self._replicas.commit_index(partition)
+                if index is not None and all(
+                    one <= commit for one in (index, *(mark.index for mark in marks))
+                ):
+                    return True
+                await asyncio.sleep(REST_S)
+            return False
+
+        found = await together(map(is_current, hosted))
+        return {partition: hosted[partition] for partition, ok in zip(hosted, found, strict=True) if ok}
+
     async def _plan(
-        self, planner: Planner, hosted: Mapping[int, object], *, exact: bool
+        self, run: _Round, now_us: Callable[[], int], partitions: Collection[int], *, exact: bool
     ) -> AsyncGenerator[Expired, None]:
         """Run the planner in slices. Raises `Unavailable` if a replica is dropped meanwhile."""
-        names: Sequence[str] = ()
-        if any(policy.wait_for_groups for policy in planner.policies):
-            names = await existing_groups(self._submit, self._storage.partition_count)
-        steps = self._steps(planner, hosted, names, exact=exact)
-        until = self._steady_us() + SLICE_US
-        while self._still_hosts(hosted):
+
+        def every_step() -> Iterator[Expired | None]:
+            bounds = {partition: self._replicas.commit_index(partition) for partition in run.hosted}
+            for partition, bound in bounds.items():
+                run.groups[partition] = yield from run.progress.read(partition, bound, run.names)
+                yield None
+            yield from run.planner.round(
+                now_us(), bounds, partitions=partitions, groups=run.groups, exact=exact
+            )
+
+        steps, until = every_step(), self._steady_us() + SLICE_US
+        while self._still_hosts(run.hosted):
             for found in steps:
                 if found is not None:
                     yield found
@@ -235,19 +336,6 @@ class Retention:
                 await asyncio.sleep(0 if self._is_awaited else REST_S)
                 until = self._steady_us() + SLICE_US
         raise Unavailable("this node gave up a replica while it applied retention; try again")
-
-    def _steps(
-        self, planner: Planner, hosted: Mapping[int, object], names: Sequence[str], *, exact: bool
-    ) -> Iterator[Expired | None]:
-        bounds = {partition: self._replicas.commit_index(partition) for partition in hosted}
-        groups: dict[int, list[GroupPosition]] = {}
-        for partition, bound in bounds.items():
-            groups[partition] = positions_of(self._storage, partition, bound, names)
-            yield None
-        # Followers plan too if a group can hold events back, so that every node's status names the group.
-        is_running = planner is self._planner
-        led = [one for one in hosted if self._replicas.is_leader(one)] if is_running and not names else None
-        yield from planner.round(self._cluster_us(), bounds, partitions=led, groups=groups, exact=exact)
 
     def _data_groups(self) -> dict[int, object]:
         return {p: group for p, group in self._hosted.items() if p < self._storage.partition_count}

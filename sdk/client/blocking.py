@@ -196,6 +196,16 @@ class BlockingClient:
         """See `Client.set_retention`."""
         self._write(self._client.set_retention(policies, replacing=replacing, timeout_s=timeout_s))
 
+    def is_retention_suspended(self, *, timeout_s: float | None = None) -> bool:
+        """See `Client.is_retention_suspended`."""
+        return self._wait(self._client.is_retention_suspended(timeout_s=timeout_s))
+
+    def resume_retention(
+        self, *, expected: PolicyArguments | None = None, timeout_s: float | None = None
+    ) -> None:
+        """See `Client.resume_retention`."""
+        self._write(self._client.resume_retention(expected=expected, timeout_s=timeout_s))
+
     def truncate(
         self,
         stream: str,

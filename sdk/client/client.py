@@ -60,6 +60,7 @@ from allsource.config import compat
 from allsource.storage.model import deletions
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.append import (
+    AppendPart,
     append_part,
     deletion_request,
     partition_of_append,
@@ -73,11 +74,12 @@ from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
 from allsource.storage.model.retention import (
-    Policies,
+    RESUMED,
     PolicyArguments,
     RetentionPolicy,
+    StoredPolicies,
     policies_of,
-    stored_policies,
+    policy_chunks,
 )
 from allsource.storage.model.subscriptions import selection_of
 from allsource.storage.model.times import as_microseconds
@@ -347,7 +349,7 @@ class Client:
 
     async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
         """Return the cluster's retention policies."""
-        return list((await self._policies(timeout_s))[0])
+        return list((await self._policies(timeout_s)).policies)
 
     async def set_retention(
         self,
@@ -356,26 +358,46 @@ class Client:
         replacing: PolicyArguments | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Replace all retention policies. The cluster applies them in the background.
+        """Replace all retention policies. The cluster applies them in the background, unless a restore has
+        suspended retention.
 
         To guard against a lost update, pass the result of `retention` as `replacing`: the call then raises
         `WrongExpectedVersion` if the policies have changed since.
         """
         new, known = policies_of(policies), None if replacing is None else policies_of(replacing)
-        old, version = await self._policies(timeout_s)
+        old, version, _ = await self._policies(timeout_s)
         if known not in (None, old):
             raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", version)
         if new != old:
             request = policy_request(new, new_event_id(), ANY if known is None else version)
             await self._append_reserved(request, timeout_s)
 
-    async def _policies(self, timeout_s: float | None) -> tuple[Policies, int]:
+    async def is_retention_suspended(self, *, timeout_s: float | None = None) -> bool:
+        """Whether a restore has suspended the policies. They delete nothing until `resume_retention`."""
+        return (await self._policies(timeout_s)).suspended
+
+    async def resume_retention(
+        self, *, expected: PolicyArguments | None = None, timeout_s: float | None = None
+    ) -> None:
+        """Apply the policies again, if a restore has suspended them.
+
+        Raises `WrongExpectedVersion` if they are not the `expected` ones, or change during the call.
+        """
+        known = None if expected is None else policies_of(expected)
+        policies, version, suspended = await self._policies(timeout_s)
+        if known not in (None, policies):
+            raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", version)
+        if suspended:
+            part = AppendPart(POLICY_STREAM, version, policy_chunks(policies, new_event_id(), RESUMED))
+            await self._append_reserved(AppendRequest((part,)), timeout_s)
+
+    async def _policies(self, timeout_s: float | None) -> StoredPolicies:
         try:
             page = await self.read_stream(POLICY_STREAM, limit=1, backward=True, timeout_s=timeout_s)
         except NotFound:
-            return (), 0
-        found = [stored_policies(event.type, event.data) for event in page.events]
-        return found[0] if found else (), page.current_version
+            return StoredPolicies()
+        found = [StoredPolicies.of(event) for event in page.events]
+        return found[0] if found else StoredPolicies(version=page.current_version)
 
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None) -> AppendResult:
         request = deletion_request(command, new_event_id(), self._open_dispatcher().map.partitions)

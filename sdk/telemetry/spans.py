@@ -19,7 +19,7 @@ from allsource.telemetry.events import context_of
 E = TypeVar("E")
 
 APPENDS = ("append", "append_many", "move_marks")
-REMOVALS = ("truncate", "delete", "erase", "retention", "set_retention", "scavenge")
+REMOVALS = ("truncate", "delete", "erase", "retention", "set_retention", "resume_retention", "scavenge")
 READS = (
     "read_stream",
     "read_partition",

@@ -10,6 +10,7 @@ paused. An `exact` round does not wait.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from allsource.storage.model.deletions import Deletion, state_at, truncation
 from allsource.storage.model.groups import is_in_scope
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
-from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for, stored_policies
+from allsource.storage.model.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
 from allsource.storage.model.retention_sizes import Log, PrefixSize
 
 SLACK = 10
@@ -36,6 +37,10 @@ class GroupPosition(NamedTuple):
     position: int
     scope: int = 0
     """The streams that it follows (`groups.scope_of`); by default all."""
+    generation: int = 0
+    """The generation of its mark. Within one generation, the scope stays and the position only grows."""
+    parked: Mapping[str, Sequence[int]] = {}
+    """By stream, the versions of its parked events, ascending."""
 
 
 class Expired(NamedTuple):
@@ -51,6 +56,8 @@ class Expired(NamedTuple):
     held: int = 0
     """How many more must wait for the consumer group `held_by`."""
     held_by: str = ""
+    is_parked: bool = False
+    """Whether they wait because that group has parked the first of them."""
 
     @property
     def command(self) -> Deletion | None:
@@ -58,17 +65,18 @@ class Expired(NamedTuple):
         return truncation(self.stream, self.before) if self.events else None
 
 
-def policies_at(store: Log, bound: int = NUMBER_MAX) -> tuple[Policies, int]:
-    """The policies as of index `bound` of their partition's log, and the version of their stream."""
+def policies_at(store: Log, bound: int = NUMBER_MAX) -> StoredPolicies:
+    """The policies as of index `bound` of their partition's log."""
     partition = partition_of(POLICY_STREAM, store.partition_count)
     head = store.head(partition, POLICY_STREAM)
     version = head.version if head else 0
     while version and (piece := _slice(store, partition, POLICY_STREAM, version)):
         if piece.index <= bound:
-            event = store.entries_at(partition, [piece.index])[0].events(POLICY_STREAM)[-1]
-            return stored_policies(event.type, event.data), event.version
+            return StoredPolicies.of(
+                store.entries_at(partition, [piece.index])[0].events(POLICY_STREAM)[-1]
+            )
         version = piece.first_version - 1
-    return (), 0
+    return StoredPolicies()
 
 
 class Planner:
@@ -201,12 +209,17 @@ class _Stream:
             before, is_due = max(before, beyond), True
         if before == first or not is_due:
             return None
-        group = next((group for group in limits.groups if is_in_scope(self._name, group.scope)), None)
-        allowed = before if group is None else self._first_after(group.position, before)
-        held_by = group.group if group and allowed < before else ""
-        return Expired(
-            self._partition, self._name, prefix, allowed, allowed - first, before - allowed, held_by
-        )
+        allowed, held_by, is_parked = before, "", False
+        for group in limits.groups:
+            versions = group.parked.get(self._name, ())
+            at = bisect_left(versions, first)
+            if at < len(versions) and versions[at] < allowed:
+                allowed, held_by, is_parked = versions[at], group.group, True
+        slowest = next((group for group in limits.groups if is_in_scope(self._name, group.scope)), None)
+        if slowest and (unhandled := self._first_after(slowest.position, allowed)) < allowed:
+            allowed, held_by, is_parked = unhandled, slowest.group, False
+        events, held = allowed - first, before - allowed
+        return Expired(self._partition, self._name, prefix, allowed, events, held, held_by, is_parked)
 
     def _first_where(self, holds: Callable[[StreamSlice], bool], end: int) -> int:
         """The first version below `end` whose slice satisfies a monotonic condition, or `end`."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import math
 import shutil
 import time
+from contextlib import closing
 
 import aiohttp
 import pytest
@@ -23,11 +25,12 @@ from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.node import backups
-from allsource.storage.files.directory import RESTORING
+from allsource.storage.files.directory import RESTORING, claim_existing
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable
+from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable, WrongExpectedVersion
 from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.times import rfc3339
+from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.testing.node import MemoryNode
 from tests.node.test_cut import PARTITIONS, after_billing, config, running, trading
 
@@ -137,15 +140,6 @@ async def test_a_backup_under_load_survives_a_node_and_restores_all_that_was_ack
     orders, invoices = await after_billing(site.new)
     assert len(orders) >= count
     assert orders == invoices == list(range(len(orders)))
-
-
-async def test_retention_policies_are_restored(site):
-    policies = [RetentionPolicy("metrics-", max_age="30d")]
-    await site.client.set_retention(policies)
-    await site.backup()
-    assert site.restore()[0] == 0
-    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
-        assert await client.retention() == policies
 
 
 async def test_a_later_backup_copies_only_what_is_new(site):
@@ -546,7 +540,7 @@ async def test_a_deletion_is_undone_only_on_request_and_only_if_the_events_are_t
     assert await site.restored("--until", moment, "--undelete") == before
     site.command("backup", "prune", site.dest, "--yes")
     status, said = site.restore("--until", moment, "--undelete")
-    assert (status, "scavenged history" in said) == (2, True)
+    assert (status, said["missing"]) == (0, [{"stream": "s", "deleted": [1, 4], "erased": []}])
 
 
 async def test_until_warns_of_pruned_marks(site):
@@ -559,6 +553,119 @@ async def test_until_warns_of_pruned_marks(site):
     status, said = site.restore("--until", moment)
     assert status == 0
     assert ["scavenged history" in one for one in said["warnings"]] == [True]
+
+
+# -- retention
+
+
+async def apply_policies(nodes):
+    for node in nodes.running.values():
+        await node.parts.participation.member.retention.apply_now()
+
+
+@pytest.mark.parametrize("source", ["backup", "checkpoint"])
+async def test_policies_stay_suspended_until_they_are_resumed(site, source):
+    policy, other = RetentionPolicy("s", max_count=1), RetentionPolicy("t", max_age="1d")
+    site.nodes.running["n1"].parts.participation.member.retention.refusal = lambda: Unavailable("not yet")
+    await site.client.set_retention([policy])
+    await site.fill(4, "s")
+    if source == "backup":
+        await site.backup()
+        said = site.restore()[1]
+    else:
+        await site.nodes.http("n1", "/v1/checkpoints", {"name": "monday"})
+        said = site.command("restore", site.old.parent / "n1/checkpoints/monday", "--into", site.new)[1]
+    assert said["suspended_policies"] == [policy.as_json()]
+
+    async def first_version():
+        await apply_policies(nodes)
+        return (await client.stream_info("s")).first_version
+
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        assert await client.retention() == [policy]
+        await nodes.shows("n1", lambda view: view["suspended_policies"] == [policy.as_json()])
+        for policies in ([policy], [], [other, policy]):
+            await client.set_retention(policies)
+            assert await first_version() == 1
+        assert (await nodes.http("n1", "/v1/retention/resume", {"dry_run": True}))[0] == 400
+        with pytest.raises(WrongExpectedVersion):
+            await client.resume_retention(expected=[policy])
+        assert (await nodes.http("n1", "/v1/retention"))[1]["suspended"]
+        if source == "backup":
+            await client.resume_retention()
+        else:
+            port = nodes.settings.nodes[0].http_port
+            async with aiohttp.ClientSession() as http:
+                assert (await http.post(f"http://127.0.0.1:{port}/v1/retention/resume")).ok
+        assert await first_version() == 4
+        await client.set_retention([policy])
+        assert not await client.is_retention_suspended()
+        await nodes.shows("n1", lambda view: view["suspended_policies"] is None)
+
+
+async def test_retention_does_not_forbid_a_point_in_time(site):
+    await site.client.set_retention([RetentionPolicy("m", max_count=2)])
+    for stream, count in (("m-kept", 2), ("order", 2)):
+        await site.fill(count, stream)
+    first = await site.backup()
+    await site.fill(2, "m-lost")
+    before, moment = await events_of(site.client), await now_in(site)
+    for stream in ("m-kept", "m-lost", "order"):
+        await site.fill(3, stream)
+    await apply_policies(site.nodes)
+    site.scavenge()
+    await site.backup()
+
+    async def check(*options, lacks):
+        assert await site.restored(*options) == [one for one in before if one[2] not in lacks]
+        assert [one["stream"] for one in site.restore(*options)[1]["missing"]] == lacks
+
+    await check("--until", moment, lacks=["m-kept", "m-lost"])
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        assert (await client.append("m-lost", NewEvent.json("T", 0), 2)).streams[0].last_version == 3
+    assert site.restore("--backup", first.manifest.id)[1]["missing"] == [
+        {"stream": "m-kept", "deleted": [1, 2], "erased": []}
+    ]
+    await site.client.truncate("order", before=2)
+    await site.backup()
+    status, said = site.restore("--until", moment)
+    assert (status, "--undelete" in said) == (2, True)
+    await check("--until", moment, "--undelete", lacks=["m-lost"])
+
+
+async def test_machines_that_restore_one_node_each_write_the_same_logs(site):
+    await site.client.set_retention([RetentionPolicy("s", max_count=1)])
+    await site.fill(8)
+    first = await site.backup()
+    await site.fill(8)
+    await apply_policies(site.nodes)
+    await site.backup()
+    file, logs = config(site.dest.parent, "three", 3), []
+    for node in ("n1", "n2"):
+        said = site.command(
+            "restore", site.dest, "--into", file, "--backup", first.manifest.id, "--id", node
+        )[1]
+        assert (len(said["missing"]), len(said["suspended_policies"])) == (8, 1)
+        with closing(
+            RocksStorage(claim_existing(file.parent / node, read_only=True), read_only=True)
+        ) as store:
+            logs.append([store.records(p, 1, store.load(p).last_index, 1 << 20) for p in range(PARTITIONS)])
+    assert logs[0] == logs[1]
+
+
+@pytest.mark.parametrize("limit", [{"max_count": 1}, {"max_bytes": 1}])
+async def test_a_preview_covers_the_partitions_of_other_nodes(tmp_path, limit):
+    settings = dataclasses.replace(load_settings(config(tmp_path, "spread", 2)), replication_factor=1)
+    body = {"policies": [{"prefix": "s", "wait_for_groups": False, **limit}]}
+    url = f"http://127.0.0.1:{settings.nodes[0].http_port}/v1/retention?dry_run=true"
+    async with running(settings) as nodes, nodes.client() as client, aiohttp.ClientSession() as http:
+        for number in range(8):
+            await client.append(f"s-{number}", [NewEvent.json("T", n) for n in range(3)])
+        preview = await (await http.put(url, json=body)).json()
+        assert preview["effects"][0]["events"] == (16 if "max_count" in limit else 24)
+        assert (preview["partitions_examined"], preview["is_upper_bound"]) == (4, "max_bytes" in limit)
+        await nodes.running["n2"].parts.http.stop()
+        assert (await http.put(url, json=body)).status == 503
 
 
 # -- arguments and rights

@@ -317,6 +317,13 @@ WRONG = {
     "erase versions": Wrong(lambda c, v: c.erase("s", v), "version", [5, "1", [], [0], ["1"], [True]]),
     "erase timeout": Wrong(lambda c, v: c.erase("s", timeout_s=v), "timeout_s", NO_TIMEOUT),
     "retention timeout": Wrong(lambda c, v: c.retention(timeout_s=v), "timeout_s", NO_TIMEOUT),
+    "is_retention_suspended timeout": Wrong(
+        lambda c, v: c.is_retention_suspended(timeout_s=v), "timeout_s", NO_TIMEOUT
+    ),
+    "resume_retention expected": Wrong(lambda c, v: c.resume_retention(expected=v), "polic", [5, "a", [5]]),
+    "resume_retention timeout": Wrong(
+        lambda c, v: c.resume_retention(timeout_s=v), "timeout_s", NO_TIMEOUT
+    ),
     "set_retention policies": Wrong(lambda c, v: c.set_retention(v), "polic", [None, 5, "a", [5]]),
     "set_retention replacing": Wrong(lambda c, v: c.set_retention([], replacing=v), "polic", [5, "a", [5]]),
     "set_retention timeout": Wrong(lambda c, v: c.set_retention([], timeout_s=v), "timeout_s", NO_TIMEOUT),

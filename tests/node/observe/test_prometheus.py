@@ -66,7 +66,7 @@ class View:
         return MembershipMetrics(7, {"joining": 1, "member": 3, "leaving": 0}, 12, 3456)
 
     def retention_figures(self) -> RetentionMetrics:
-        return RetentionMetrics(3, {"billing": 2})
+        return RetentionMetrics(3, {"billing": 2}, {"billing": 1}, False)
 
     def backup_age_s(self) -> float:
         return 3600.0

@@ -6,9 +6,19 @@ import json
 import aiohttp
 import pytest
 
-from allsource import AccessDenied, Client, InvalidRequest, NewEvent, RetentionPolicy, WrongExpectedVersion
+from allsource import (
+    AccessDenied,
+    Backoff,
+    Client,
+    InvalidRequest,
+    NewEvent,
+    RetentionPolicy,
+    WrongExpectedVersion,
+)
 from allsource.cli.app import run
 from allsource.cli.targets import SECRET_VARIABLE
+from allsource.node.retention import policies as changes
+from allsource.storage.model.retention import SUSPENDED, policy_chunks
 from allsource.testing.node import MemoryNode
 from tests.node.members import DEADLINE_S
 from tests.node.users import grant, listed, token_of, write_users
@@ -144,7 +154,9 @@ async def test_http_previews_guards_and_replaces(node):
     body = {"policies": [METRICS.as_json()]}
     assert await call(node, "GET", user="operator") == (200, {"policies": []}, '"0"')
     _, preview, _ = await call(node, "PUT", "?dry_run=true", body)
-    assert preview["effects"] == [{"prefix": "metrics-", "streams": 1, "events": 3, "held": 0}]
+    assert preview["effects"] == [
+        {"prefix": "metrics-", "streams": 1, "events": 3, "held": 0, "held_by_parked": 0}
+    ]
     assert await call(node, "PUT", "", body, If_Match='"0"') == (200, body, '"1"')
     for status, query, sent, headers in (
         (412, "", {"policies": []}, {"If_Match": '"0"'}),
@@ -159,6 +171,26 @@ async def test_http_previews_guards_and_replaces(node):
     assert await call(node, "GET") == (200, body, '"1"')
 
 
+async def test_a_preview_covers_the_size_limit_that_takes_over_the_streams(node):
+    everything, kept = RetentionPolicy("", max_bytes=3000), RetentionPolicy("metrics-2", max_age="1d")
+    body = {"policies": [everything.as_json()]}
+    async with node.client() as client:
+        await client.set_retention([everything, kept])
+        await client.append("metrics-2", NewEvent.json("T", "x" * 2950))
+        assert (await call(node, "PUT", "", body))[0] == 403  # it would delete from other streams too
+        signed = {"Authorization": f"Bearer {node.secret}"}
+        _, preview, _ = await call(node, "PUT", "?dry_run=true", body, **signed)
+        (effect,) = preview["effects"]
+        assert (effect["prefix"], effect["events"]) == ("", 5)
+        assert "every stream" in preview["warnings"][0]
+        await client.set_retention([everything])
+
+        async def is_truncated():
+            return (await client.stream_info("metrics-1")).first_version == 6
+
+        await eventually(is_truncated)
+
+
 def test_the_command_shows_asks_sets_and_removes(node, capsys, monkeypatch):
     monkeypatch.setenv(SECRET_VARIABLE, node.secret)
 
@@ -170,11 +202,13 @@ def test_the_command_shows_asks_sets_and_removes(node, capsys, monkeypatch):
         return json.loads(command("list --json")[1])["policies"]
 
     status, said = command("set metrics- --max-count 2 --dry-run")
-    assert (status, "3 events of 1 streams" in said) == (0, True)
+    assert (status, "3 events of 1 stream " in said) == (0, True)
     for line in ("set metrics- --max-count 2", "set metrics- --yes", "set metrics- --max-age 30 --yes"):
         assert command(line)[0] == 2, line
     assert command("remove metrics-")[0] == 1
     assert policies() == []
+    assert "every stream" in command("set --prefix= --max-age 9d --dry-run")[1]
+    assert command("resume")[0] == 0
     assert command("set metrics-1 --max-age 9d --max-bytes 5000 --yes")[0] == 0
     assert command("set --prefix metrics- --max-count 2 --ignore-groups --yes")[0] == 0
     assert policies() == [
@@ -198,3 +232,66 @@ def test_status_names_the_group_that_holds_retention_back(node, capsys, monkeypa
     (line,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("RETENTION")]
     assert "'billing'" in line
     assert " 3 " in line
+
+
+def test_status_and_metrics_name_parked_events_as_the_cause(node, capsys, monkeypatch):
+    async def park_and_expire():
+        async with node.client() as client:
+
+            @client.consumer("billing", poison="park", retry=Backoff(attempts=1))
+            async def consumer(event, context):
+                raise RuntimeError("the payment service is down")
+
+            async def is_held_by_parked():
+                return [one["by_parked"] for one in (await client.cluster())["retention_holds"]] == [3]
+
+            await client.group("billing").resume()  # so that it exists before the policy
+            running = asyncio.create_task(consumer.run())
+            await client.set_retention([METRICS])
+            await eventually(is_held_by_parked)
+            consumer.stop()
+            await running
+        token = {"Authorization": f"Bearer {token_of('operator').text}"}
+        async with (
+            aiohttp.ClientSession(headers=token) as http,
+            http.get(f"{node.http}/metrics") as metrics,
+        ):
+            return await metrics.text()
+
+    assert 'allsource_retention_held_by_parked_events{group="billing"} 3.0' in asyncio.run(
+        park_and_expire()
+    )
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+    assert run(["status", "--node", node.address]) == 0
+    assert "allsource groups replay billing" in capsys.readouterr().out
+
+
+def test_the_command_lists_previews_and_resumes_suspended_policies(node, capsys, monkeypatch):
+    def command(line):
+        return run([*line.split(), "--node", node.address]), capsys.readouterr().out
+
+    monkeypatch.setenv(SECRET_VARIABLE, node.secret)
+    with node.blocking_client() as client:
+        with monkeypatch.context() as patch:  # store them as a restore does
+            patch.setattr(changes, "policy_chunks", lambda *given: policy_chunks(*given[:2], SUSPENDED))
+            client.set_retention([METRICS])
+        asyncio.run(eventually(lambda: asyncio.to_thread(lambda: client.cluster()["suspended_policies"])))
+        for line in (
+            "status",
+            "retention list",
+            "retention set a --max-count 1 --yes",
+            "retention remove a",
+        ):
+            status, said = command(line)
+            assert (status, "allsource retention resume" in said) == (0, True), line
+        status, said = command("retention resume --dry-run")
+        assert (status, "3 events of 1 stream now" in said) == (0, True)
+        assert command("retention resume")[0] == 2
+        assert json.loads(command("retention list --json")[1])["suspended"]
+        assert client.stream_info("metrics-1").first_version == 1
+        assert command("retention resume --yes")[0] == 0
+        asyncio.run(
+            eventually(
+                lambda: asyncio.to_thread(lambda: client.stream_info("metrics-1").first_version == 4)
+            )
+        )

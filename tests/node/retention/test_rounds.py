@@ -1,18 +1,29 @@
 """Retention in a cluster of in-process members."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from allsource.cluster.membership import clocks
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.node.retention import service
-from allsource.node.retention.service import Hold
-from allsource.storage.model.append import AppendRequest, append_part, policy_request
+from allsource.node.retention.service import Effect, Hold
+from allsource.storage.model.append import AppendRequest, append_part, deletion_request, policy_request
+from allsource.storage.model.deletions import truncation
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, UpgradeRequired
 from allsource.storage.model.events import NewEvent, new_event_id
-from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, scope_mark, scope_of
+from allsource.storage.model.groups import (
+    CREATED,
+    DELETED,
+    PARKED,
+    REPLAYED,
+    mark_of_group,
+    parked_stream,
+    scope_mark,
+    scope_of,
+)
 from allsource.storage.model.partition import POLICY_STREAM, deletions_stream, partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.retention_plan import policies_at
@@ -156,7 +167,7 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         members = cluster.members.values()
         await until(lambda: all(one.retention.holds == [Hold("billing", "m", 5)] for one in members))
         assert cluster.views["n1"].describe()["retention_holds"] == [
-            {"group": "billing", "prefix": "m", "events": 5}
+            {"group": "billing", "prefix": "m", "events": 5, "by_parked": 0}
         ]
         await move(start + 3, 2, "other")
         await settles_at(10)
@@ -166,6 +177,89 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         await append(cluster, "$group/billing", kind=DELETED)
         await settles_at(15)
         await until(lambda: not any(one.retention.holds for one in members))
+
+
+async def move_group(cluster, position, generation, prefix="m"):
+    """Store the position of the group `billing` in partition 2."""
+    marks = [Mark(mark_of_group("billing"), position, generation)]
+    marks += [Mark(scope_mark("billing"), scope_of(prefix), generation)]
+    await ask(cluster, AppendRequest((), marks=tuple(marks), partition=2))
+
+
+async def test_parked_events_and_those_after_them_stay_until_they_are_replayed():
+    stream, other = streams_in(2, 2, prefix="m")
+
+    async def link(kind, version=0):
+        facts = {"stream": stream, "version": version, "type": "T", "attempts": 1, "error": ""}
+        event = NewEvent.json(kind, {"position": start + version - 1, **facts})
+        await ask(
+            cluster, AppendRequest((append_part(parked_stream("billing", 2, PARTITIONS), [event], "any"),))
+        )
+
+    async def settles_at(version, held):
+        await begin_at(cluster, [stream], version)
+        holds = [Hold("billing", "m", held, held)] if held else []
+        await until(lambda: all(one.retention.holds == holds for one in cluster.members.values()))
+        assert await first_versions(cluster, [stream]) == {version}
+
+    async with Cluster(3) as cluster:
+        await append(cluster, "$group/billing", kind=CREATED)
+        start = (await append(cluster, stream, 10)).first_position
+        await append(cluster, other, 10)
+        for kind, version in ((PARKED, 1), (DELETED, 0), (PARKED, 6), (PARKED, 3), (PARKED, 8)):
+            await link(kind, version)
+        await move_group(cluster, 1000, 1)
+        preview = await cluster.members["n1"].retention.preview(
+            (RetentionPolicy("m", max_count=1),), ("m",)
+        )
+        assert preview[2] == [Effect("m", streams=2, events=11, held=7, held_by_parked=7)]
+        await set_policy(cluster, max_count=1)
+        await settles_at(3, held=7)
+        await begin_at(cluster, [other], 10)
+        await link(REPLAYED, 3)
+        await settles_at(6, held=4)
+        await ask(cluster, deletion_request(truncation(stream, 7), new_event_id(), PARTITIONS))
+        await settles_at(8, held=2)
+        await link(DELETED)
+        await settles_at(10, held=0)
+
+
+@pytest.mark.parametrize("change", ["reset", "wider prefix", "new group"])
+async def test_a_group_that_changes_after_the_plan_loses_nothing(monkeypatch, change):
+    monkeypatch.setattr(service.Retention, "look", lambda self: None)
+    truncate = service.Retention._truncate
+
+    async def after_the_change(self, *arguments):
+        if change == "new group":
+            await append(cluster, "$group/billing", kind=CREATED)
+        else:
+            await move_group(cluster, 0, 2)
+        return await truncate(self, *arguments)
+
+    async with Cluster(1) as cluster:
+        await append(cluster, STREAMS[2], 10)
+        if change != "new group":
+            await append(cluster, "$group/billing", kind=CREATED)
+            await move_group(cluster, *((1000, 1) if change == "reset" else (0, 1, "other")))
+        await set_policy(cluster, max_count=1)
+        monkeypatch.setattr(service.Retention, "_truncate", after_the_change)
+        await apply_now(cluster)
+        assert await first_versions(cluster, [STREAMS[2]]) == {1}
+
+
+async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
+    monkeypatch.setattr(service, "CATCH_UP_US", 200_000)
+    async with Cluster(3) as cluster:
+        node = next(one for one in cluster.members.values() if not one.replica.is_leader(2))
+        policies, commit_index = (RetentionPolicy("m", max_count=1),), node.replica.commit_index
+        before = commit_index(2)
+        await append(cluster, STREAMS[2], 10)
+        with monkeypatch.context() as patch:
+            lagging = SimpleNamespace(commit_index=lambda one: before if one == 2 else commit_index(one))
+            patch.setattr(node.retention, "_replicas", lagging)
+            assert 2 not in await node.retention.preview(policies, ("m",))
+        monkeypatch.setattr(service, "CATCH_UP_US", 60_000_000)
+        assert (await node.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
 
 
 async def test_a_policy_is_refused_until_all_members_support_deletion():

@@ -57,7 +57,7 @@ export function lagOf(node, partitions) {
 
 /** @returns {Warning[]} Worst first. */
 export function warningsOf(cluster, partitions) {
-  const checks = [leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, holds, moves];
+  const checks = [leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, suspension, holds, moves];
   return checks
     .flatMap((check) => check(cluster, partitions))
     .sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
@@ -211,14 +211,21 @@ function security(cluster) {
 }
 
 function holds(cluster) {
-  return cluster.retention_holds.map(({ group, prefix, events }) => ({
+  return cluster.retention_holds.map(({ group, prefix, events, by_parked: byParked = 0 }) => ({
     level: "warn",
     title: `Consumer group “${group}” holds back ${plural(events, "expired event")}${prefix ? ` under “${prefix}”` : ""}`,
     steps: [
-      { text: "Retention waits for the group, so the disk fills up. Let it catch up:", command: about("show", group) },
+      byParked < events && { text: "Retention waits for the group, so the disk fills up. Let it catch up:", command: about("show", group) },
+      byParked > 0 && { text: `Parked events are the cause for ${count(byParked)}. Fix the handler, and replay them:`, command: about("replay", group) },
       { text: "If the group is abandoned, delete it:", command: about("delete", group) },
-    ],
+    ].filter(Boolean),
   }));
+}
+
+function suspension(cluster) {
+  if (!cluster.suspended_policies) return [];
+  const text = "No policy deletes events, so the disk fills up. Review the policies, and resume them:";
+  return { level: "warn", title: "A restore has suspended retention", steps: [{ text, command: "allsource retention resume" }] };
 }
 
 function moves(cluster, partitions) {

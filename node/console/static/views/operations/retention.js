@@ -21,14 +21,14 @@ const encode = (policies) => JSON.stringify({ policies }).replace(/("max_(?:coun
 
 export function renderRetention(root, params, signal) {
   /** The policies as last read, and their ETag. */
-  const stored = { policies: [], etag: null, reload };
+  const stored = { policies: [], suspended: false, etag: null, reload };
 
   async function reload() {
     try {
       const response = await request("GET", "/v1/retention", { signal });
-      const { policies } = decode(await response.text());
-      Object.assign(stored, { policies, etag: response.headers.get("etag") });
-      update(root, policyList(stored), holds());
+      const { policies, suspended = false } = decode(await response.text());
+      Object.assign(stored, { policies, suspended, etag: response.headers.get("etag") });
+      update(root, suspended && suspension(stored), policyList(stored), holds());
     } catch (error) {
       if (!signal.aborted && !(stored.etag && error.code === "unreachable")) update(root, errorBox(error, reload));
     }
@@ -67,11 +67,19 @@ function policyList(stored) {
     stored.policies.length ? table(columns, stored.policies.map(row)) : empty("No policies", "Every event is kept until you delete it."));
 }
 
+function suspension(stored) {
+  const text = h("p", null, "The policies will delete the expired events, and later ones as they expire.");
+  return notice("warn",
+    "A restore has suspended retention. No policy deletes events until you resume them. ",
+    can("delete") && button("Resume", () => changeDialog(stored, "Resume retention", text, null).requestSubmit()));
+}
+
 function holds() {
-  return cluster().retention_holds.map(({ group, prefix, events }) =>
+  return cluster().retention_holds.map(({ group, prefix, events, by_parked: byParked }) =>
     notice("warn",
       "The consumer group ", h("a", { href: href("/group", { id: group }) }, name(group)),
-      ` holds back ${plural(events, "expired event")} under `, prefixLabel(prefix), "."));
+      ` holds back ${plural(events, "expired event")} under `, prefixLabel(prefix), ".",
+      byParked > 0 && ` Parked events are the cause for ${count(byParked)}. Fix the handler, and replay them.`));
 }
 
 function edit(stored, policy) {
@@ -96,14 +104,19 @@ function remove(stored, policy) {
   changeDialog(stored, "Remove policy", text, (policies) => policies.filter((one) => one.prefix !== policy.prefix)).requestSubmit();
 }
 
-/** Opens a form that previews `change(policies)`, and then saves exactly what it previewed. Returns the form. */
+/**
+ * Opens a form that previews `change(policies)`, and then saves exactly what it previewed. Without `change`, it
+ * resumes the policies. Returns the form.
+ */
 function changeDialog(stored, title, content, change) {
   let { policies, etag } = stored; // what the user saw when the dialog opened
   let previewed = null;
   const result = h("div", { "aria-live": "polite" });
   const preview = button("Preview", null, { type: "submit" });
   const save = button("Save", onSave, { kind: "primary", disabled: true });
-  const put = (body, query) => request("PUT", "/v1/retention", { query, body, headers: { "if-match": etag } });
+  const [method, path] = change ? ["PUT", "/v1/retention"] : ["POST", "/v1/retention/resume"];
+  const wanted = () => (change ? encode(change(policies)) : "{}");
+  const send = (body, query) => request(method, path, { query, body, headers: { "if-match": etag } });
 
   function show(shown, body = null) {
     previewed = body;
@@ -120,12 +133,12 @@ function changeDialog(stored, title, content, change) {
 
   async function onPreview(event) {
     event.preventDefault();
-    const body = encode(change(policies));
+    const body = wanted();
     preview.setAttribute("aria-busy", "true");
     show(loading());
     try {
-      const dryRun = await (await put(body, { dry_run: true })).json();
-      if (body === encode(change(policies))) show(effects(dryRun), body);
+      const dryRun = await (await send(body, { dry_run: true })).json();
+      if (body === wanted()) show(effects(dryRun), body);
     } catch (error) {
       await onFailure(error);
     } finally {
@@ -135,12 +148,12 @@ function changeDialog(stored, title, content, change) {
 
   async function onSave() {
     try {
-      await put(previewed);
+      await send(previewed);
     } catch (error) {
       return onFailure(error);
     }
     element.close();
-    toast("Policies saved");
+    toast(change ? "Policies saved" : "Retention resumed");
     await stored.reload();
   }
 
@@ -154,13 +167,14 @@ function changeDialog(stored, title, content, change) {
 
 function effects(dryRun) {
   const sum = (key) => dryRun.effects.reduce((total, effect) => total + effect[key], 0);
-  const [events, held, partitions] = [sum("events"), sum("held"), cluster().partitions.length];
-  const isPartial = dryRun.partitions_examined < partitions;
-  return notice(events || held || isPartial ? "warn" : "info",
+  const [events, held, byParked] = [sum("events"), sum("held"), sum("held_by_parked")];
+  const when = dryRun.suspended ? "once retention is resumed" : "now";
+  return notice(events || held || dryRun.warnings.length ? "warn" : "info",
     h("strong", null, events
-      ? `Saving deletes ${plural(events, "event")} of ${plural(sum("streams"), "stream")} now.`
-      : "Saving deletes no events now."),
+      ? `Saving deletes ${dryRun.is_upper_bound ? "at most " : ""}${plural(events, "event")} of ${plural(sum("streams"), "stream")} ${when}.`
+      : `Saving deletes no events ${when}.`),
+    dryRun.warnings.map((warning) => ` Note that ${warning}.`).join(""),
     held > 0 && ` It deletes ${count(held)} more when the consumer groups have handled them.`,
-    isPartial && ` This counts only the ${dryRun.partitions_examined} of ${partitions} partitions on this node.`,
+    byParked > 0 && ` Of those, ${count(byParked)} wait for a replay of parked events.`,
     events > 0 && " This cannot be undone.");
 }
