@@ -47,7 +47,7 @@ from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.forced import FORCED, forced, own_events
-from allsource.storage.model.history import history_id
+from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.times import rfc3339
 
@@ -330,7 +330,8 @@ def _recover(storage: Storage, node_id: str, one: _LocalReplica, highest_term: i
     if one.is_new:
         LocalReplicas(storage, state.partition + 1).begin({state.partition: copy_of(one.replica)})
     history = history_id(os.urandom(8))
-    storage.write([forced(state, [one.replica], why, term=term + MISSED_TERMS_MAX, history=history)])
+    term += MISSED_TERMS_MAX
+    storage.write([forced(state, [one.replica], why, term=term, history=history, cause=CONTINUED)])
     storage.put_meta({f"{FORCED}{state.partition}": why.encode()})
 
 

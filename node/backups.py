@@ -15,6 +15,7 @@ from allsource.node.http.backups import LogPage
 from allsource.node.replica.member import ServingNode
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, Unavailable
+from allsource.storage.model.history import pairs_of
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.scavenge import progress_of, rewritten_as_of
 
@@ -59,7 +60,7 @@ class Backups:
         return LogPage(
             records,
             log.term_at(first - 1) or 0,
-            tuple(log.lineage),
+            pairs_of(log.lineage),
             min(commit, rewritten_as_of(self._storage, partition)),  # a forced recovery can shorten a log
             (max(self._wall_us(), log.last_timestamp_us), commit + 1)
             if pending is None

@@ -37,7 +37,7 @@ from allsource.cluster.sockets.http import why_no_response
 from allsource.node.http.backups import LogPage
 from allsource.storage.model.entry import GAP, Entry, decode_entry, make_gap
 from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
-from allsource.storage.model.history import history_at
+from allsource.storage.model.history import history_at, lineage_of
 from allsource.storage.model.times import rfc3339
 
 SEGMENT_BYTES = 16 << 20
@@ -336,7 +336,7 @@ class _Copy:
             if new:
                 self._indexes_read += new[-1].index - end.index
                 self._progress(sum(one.count for one in new), self._indexes_read / self._indexes_wanted)
-                end = LogEnd.at(new[-1], history_at(page.lineage, new[-1].index))
+                end = LogEnd.at(new[-1], history_at(lineage_of(page.lineage), new[-1].index))
                 entries += new
                 cleared.append(page.cleared_before)
                 size += sum(len(one.record) for one in new)
@@ -372,7 +372,8 @@ class _Copy:
 
 def _continues(end: LogEnd, page: LogPage, entries: list[Entry]) -> bool:
     """Whether the page continues a log with this end. A gap that begins before the end is shortened."""
-    if end.index and (page.previous_term, history_at(page.lineage, end.index)) != (end.term, end.history):
+    history = history_at(lineage_of(page.lineage), end.index)
+    if end.index and (page.previous_term, history) != (end.term, end.history):
         return False
     if entries and (gap := entries[0]).kind == GAP and gap.first_index <= end.index:
         if not gap.first_position <= end.next_position <= gap.next_position:

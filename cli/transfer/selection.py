@@ -10,6 +10,7 @@ import click
 
 from allsource.client import Client, Subscription
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.history import pairs_of
 from allsource.storage.model.subscriptions import Cursor, Selection, Track, read_cursor_and_lineages
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start
@@ -54,7 +55,10 @@ class EndPositions:
         differs, as after a restore, counts as at least 1."""
         at, lineages = read_cursor_and_lineages(cursor, self._tracks)
         return sum(
-            max(end - at[track], lineages.get(track) != self._lineages.get(track))
+            max(
+                end - at[track],
+                pairs_of(lineages.get(track, ())) != pairs_of(self._lineages.get(track, ())),
+            )
             for track, end in self.ends.items()
         )
 

@@ -39,6 +39,8 @@ class ConsensusConfig:
     syncs_commits: bool = False
     """Whether a change of the commit index alone is synced. Some storage backends expose committed entries
     to outside readers only on a sync."""
+    founding_history: int = 0
+    """The history that the first leader of a new log starts (rule 40); 0 for none."""
 
 
 class Environment(ABC):

@@ -58,6 +58,7 @@ from allsource.storage.model.entry import (
     make_entry,
 )
 from allsource.storage.model.errors import AllsourceError, Corrupt
+from allsource.storage.model.history import FOUNDED, Fork
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
 
 NEVER = 1 << 62
@@ -575,12 +576,18 @@ class Group:
 
     def _lead(self, now: int) -> None:
         """Become the leader, and append a no-op: only an entry of this term can commit older ones (rule
-        3)."""
+        3). The first leader of a new log repeats the configuration instead, with the fork of the founding
+        (rule 40). The founders cannot write that fork themselves: they may run different versions."""
         self.role = Role.LEADER
         self.leader = self._led_by = self.node_id
         self._candidacy.leader_found()
         self.leadership = Leadership(self.term, self.log, self._environment, self.replica, now)
-        self._append_own(NOOP, (), self.log.last_timestamp_us)
+        log, history = self.log, self._environment.config.founding_history
+        if history and log.last_term == 0:
+            founded = Configuration(log.configuration.voters, fork=Fork(0, history, FOUNDED))
+            self._append_own(CONFIG, (), log.last_timestamp_us, founded.encode())
+        else:
+            self._append_own(NOOP, (), log.last_timestamp_us)
         self._wake(now + self._environment.config.suspicion_us // 4)
 
     def can_propose(self) -> bool:

@@ -16,7 +16,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage, current_history, lineage_of, stamped
+from allsource.storage.model.history import Lineage, current_history, lineage_in, stamped
 from allsource.storage.model.pages import Page as Page
 from allsource.storage.model.pages import newest_of as newest_of
 from allsource.storage.model.subscriptions import Selection, Span, Track
@@ -34,7 +34,7 @@ async def lineage_from(look: Callable[[str], Awaitable[object]], track: Track, k
     try:
         await look(history_token(track, current_history(known)))
     except HistoryChanged as changed:
-        return lineage_of(changed.details["forks"])
+        return lineage_in(changed.details)
     except NotFound:
         pass
     return known

@@ -21,7 +21,6 @@ from allsource.node.http.guards import NotSigned, check_signed
 from allsource.node.http.queries import Query, partition_in
 from allsource.node.http.responses import answer, respond
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.history import Fork
 
 AUDIT_INTERVAL_S = 60.0
 """A caller's reads are audited once in this time, because a backup makes thousands."""
@@ -35,7 +34,8 @@ class LogPage(msgspec.Struct):
     """As stored (`model.entry`). The first and the last may be gaps that exceed the requested range."""
     previous_term: int
     """The term of the entry before the requested range."""
-    lineage: tuple[Fork, ...]
+    lineage: list[tuple[int, int]]
+    """See `history.pairs_of`."""
     rewritten_as_of: int
     """See `scavenge.rewritten_as_of`."""
     cleared_before: tuple[int, int] = (0, 0)

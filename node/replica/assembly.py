@@ -51,7 +51,8 @@ from allsource.node.retention.service import Retention
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
-from allsource.storage.model.history import history_id
+from allsource.storage.model.history import ORIGIN, history_id
+from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
 from allsource.storage.reading.entries import RecentEntries
 
@@ -291,6 +292,13 @@ def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, 
     storage.sync()
 
 
+def _founding_history(context: ReplicaContext) -> int:
+    """The history of this cluster's new logs. There is none while a member runs release 103af6a, which
+    would reject the tokens that name it."""
+    founded = context.storage.get_meta(FOUNDING_ID)
+    return history_id(founded) if founded and context.deletion_refusal() is None else ORIGIN
+
+
 def _build_core(
     context: ReplicaContext,
     present: ClusterMap,
@@ -309,6 +317,7 @@ def _build_core(
             uncommitted_bytes_max=settings.limits.uncommitted_bytes_max,
             catch_up_bytes_per_s=settings.storage.catch_up_bytes_per_s,
             syncs_commits=settings.storage.traits.shows_at_sync,
+            founding_history=_founding_history(context),
         ),
         replication_factor=present.replication_factor,
         partition_count=present.partitions,

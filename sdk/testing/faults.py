@@ -26,6 +26,7 @@ from allsource.node.requests.internal import Submit
 from allsource.node.requests.service import partition_of_read
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Unavailable
+from allsource.storage.model.history import current_history, unstamped
 
 
 class Unknown:
@@ -130,12 +131,26 @@ class Faults:
             source=source,
             **options,
         )
-        if self._seen is None or not isinstance(request, ReadRequest) or not _lags(request):
+        if self._seen is None or not isinstance(request, ReadRequest) or not self._is_delayed(request):
             submit()
         elif not isinstance(request, PageRead) or not request.waits:
             self._read_behind(request, self._seen, reply)
         else:
             self._held.append(submit)
+
+    def _is_delayed(self, request: ReadRequest) -> bool:
+        """Whether a read is local or a subscription's, whose token names no entry. The node itself rejects
+        a token that is invalid or of another history."""
+        if not request.token:
+            return request.local
+        assert self._seen is not None
+        try:
+            partition = partition_of_read(request, len(self._seen))
+            index, history = unstamped(parse_token(request.token, partition))
+        except AllsourceError:
+            return False
+        is_current = history == current_history(self._member.driver.lineage(partition))
+        return is_current and (request.local or (isinstance(request, PageRead) and not index))
 
     def _later(self, reply: Reply, delay_s: float) -> Reply:
         def later(result: Result | AllsourceError) -> None:
@@ -161,18 +176,13 @@ class Faults:
         answer: Result | AllsourceError
         try:
             partition = partition_of_read(request, len(seen))
-            if parse_token(request.token, partition) > seen[partition]:
+            if unstamped(parse_token(request.token, partition))[0] > seen[partition]:
                 raise Unavailable("this replica has not received the token's entry", reason="behind")
             assert not isinstance(request, MemberBeat), "only the owner answers it"
             answer = self._member.pages.answer(request, partition, seen[partition])
         except AllsourceError as error:
             answer = error
         reply(answer)
-
-
-def _lags(request: ReadRequest) -> bool:
-    """Whether a read is local or a subscription's. The token of the latter names no entry."""
-    return request.local or (isinstance(request, PageRead) and request.token.endswith(":0"))
 
 
 def _ignore_commit(partition: int, commit: int) -> None:

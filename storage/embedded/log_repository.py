@@ -14,6 +14,7 @@ import heapq
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
@@ -49,9 +50,17 @@ from allsource.storage.model.deletions import (
     state_at,
 )
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
-from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault, StreamDeleted
+from allsource.storage.model.errors import (
+    Corrupt,
+    DiskFull,
+    EventIdConflict,
+    NotFound,
+    StorageFault,
+    StreamDeleted,
+)
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Fork, Lineage
+from allsource.storage.model.forced import found_history
+from allsource.storage.model.history import Lineage, history_id
 from allsource.storage.model.log import (
     HardState,
     MarkAt,
@@ -62,6 +71,7 @@ from allsource.storage.model.log import (
 from allsource.storage.model.pages import (
     PageRead,
     PartitionPage,
+    ReadPartition,
     ReadStream,
     ReadTag,
     newest_of,
@@ -240,11 +250,15 @@ class LogRepository(EventStreamRepository):
 
     # -- reading
 
-    def _lineage(self, partition: int) -> Lineage:
-        forks = forks_in(self._end(partition).configurations)
-        entries = self._storage.entries_at(partition, [fork.after + 1 for fork in forks]) if forks else []
+    def _lineage(self, track: Track) -> Lineage:
+        kind, partition, name = track
+        read: PageRead = ReadPartition(partition)
+        if kind != "partition":
+            read = ReadStream(name) if kind == "stream" else ReadTag(name)
+        partition = self._partition_of(read)
         return tuple(
-            Fork(entry.first_position - 1, fork.history) for entry, fork in zip(entries, forks, strict=True)
+            fork._replace(after=self._reader.newest(read, partition, fork.after))
+            for fork in forks_in(self._end(partition).configurations)
         )
 
     async def _newest(self, track: Track) -> int:
@@ -435,9 +449,24 @@ class _Log:
 
 def _open(opener: Callable[[], Storage], opening: Future[Storage]) -> None:
     try:
-        opening.set_result(opener())
+        with ExitStack() as undo:
+            storage = opener()
+            undo.callback(storage.close)
+            _start_history(storage)
+            undo.pop_all()
+        opening.set_result(storage)
     except BaseException as error:
         opening.set_exception(error)
+
+
+def _start_history(storage: Storage) -> None:
+    """Give a new store a history of its own, so that it rejects the cursors of any other store. The
+    first append's sync makes it durable."""
+    partitions = range(storage.partition_count)
+    with suppress(Corrupt, DiskFull):  # the calls that these errors affect report them
+        if not any(storage.load(partition).last_index for partition in partitions):
+            history = history_id(os.urandom(8))
+            storage.write([found_history(partition, history) for partition in partitions])
 
 
 def _close_again(opening: Future[Storage]) -> None:

@@ -96,6 +96,8 @@ class EventStreamRepository(ABC):
     """Whether events are compressed. False where compression saves no disk space."""
     _look_every_s: ClassVar[float] = 1.0
     """How often subscriptions poll for events that other processes have appended."""
+    _may_lag = False
+    """Whether it reads a copy that may lack acknowledged appends."""
 
     def __init__(
         self,
@@ -500,7 +502,9 @@ class EventStreamRepository(ABC):
 
     def _feed(self, prefix: str) -> Feed:
         """The source of a subscription to streams with this prefix."""
-        tracks = Tracks(lambda: self.partition_count, self._read_track, self._newest, self._lineage)
+        tracks = Tracks(
+            lambda: self.partition_count, self._read_track, self._newest, self._lineage, self._may_lag
+        )
         return RepositoryFeed(tracks, self._news, self._look_every_s)
 
     async def _read_track(
@@ -523,8 +527,8 @@ class EventStreamRepository(ABC):
         found = await self._read_track(track, None, 1, True)
         return track.number_of(found[0]) if found else 0
 
-    def _lineage(self, partition: int) -> Lineage:
-        """Where a partition was continued from a checkpoint, by position."""
+    def _lineage(self, track: Track) -> Lineage:
+        """The forks of a track, by its own numbers."""
         return ()
 
     async def read_all(

@@ -15,7 +15,7 @@ A record is a fixed header, the heads, and the chunks, big-endian::
     heads_bytes    u32   length of the heads
     heads                EVENTS: msgpack [append, ...]
                          CONFIG: msgpack {"voters": [...], "learners": [...], "outgoing": [...]},
-                                 and "fork": [after, history] in an entry that starts a history
+                                 and "fork": [after, history] and "cause" in an entry that starts a history
                          NOOP:   empty
                          GAP:    u64, the first index that it stands for
     chunks               the chunks' bytes (`chunks`), concatenated, in the order of the heads
@@ -569,7 +569,9 @@ class Configuration(NamedTuple):
     def encode(self, why: str = "") -> bytes:
         """The payload of a CONFIG entry. `why` is a note for people who inspect the log."""
         said = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
-        optional = {"why": why, "fork": self.fork}
+        optional: dict[str, object] = {"why": why}
+        if (fork := self.fork) is not None:
+            optional.update(fork=(fork.after, fork.history), cause=fork.cause)
         return pack({**said, **{key: value for key, value in optional.items() if value}})
 
     @classmethod
@@ -579,7 +581,7 @@ class Configuration(NamedTuple):
             found = _decode_configuration(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
-        fork = None if found.fork[1] == ORIGIN else Fork(*found.fork)
+        fork = None if found.fork[1] == ORIGIN else Fork(found.fork[0], found.fork[1], found.cause)
         return cls(found.voters, found.learners, found.outgoing, fork)
 
     def members(self) -> tuple[str, ...]:
@@ -598,6 +600,7 @@ class _Configuration(msgspec.Struct):
     learners: tuple[str, ...]
     outgoing: tuple[str, ...]
     fork: tuple[_Natural, Annotated[int, msgspec.Meta(ge=1, le=HISTORY_MAX)]] = (0, ORIGIN)
+    cause: str = ""
 
 
 _decode_configuration = msgspec.msgpack.Decoder(_Configuration).decode

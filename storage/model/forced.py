@@ -22,7 +22,7 @@ from allsource.storage.model.entry import (
     make_entry,
 )
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.history import Fork
+from allsource.storage.model.history import CONTINUED, FOUNDED, Fork
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite, forks_in
 
 FORCED = "forced/"
@@ -37,15 +37,22 @@ members' replicas. It is above every replica number in the restored logs."""
 
 
 def forced(
-    state: PartitionState, voters: Iterable[str], why: str, *, term: int = 0, history: int = 0
+    state: PartitionState,
+    voters: Iterable[str],
+    why: str,
+    *,
+    term: int = 0,
+    history: int = 0,
+    cause: str = "",
 ) -> PartitionWrite:
     """Return the write that gives these voters to the log that `state` describes.
 
     `why` is recorded in the log. `term` is the newest term that an old voter may have reached, if `state`
-    does not know it. `history` is the id of the history that starts here, if the log may have lost entries.
+    does not know it. `history` is the id of the history that starts here, if the log may have lost entries,
+    and `cause` that of its fork.
     """
     term = max(term, state.hard.term, state.last_term) + 1
-    fork = Fork(_confirmed(state), history) if history else None
+    fork = Fork(_confirmed(state), history, cause) if history else None
     entry = make_entry(
         partition=state.partition,
         index=state.last_index + 1,
@@ -61,9 +68,10 @@ def forced(
 def _confirmed(state: PartitionState) -> int:
     """The last index up to which the log is known to be what readers have seen. The other voters may have
     replaced later entries, and committed theirs."""
-    for index, last in state.configurations[-1:]:
-        if index <= state.hard.commit and len(last.members()) < 3:  # no quorum without this replica
-            return state.last_index
+    committed = [one for one in state.configurations if one.index <= state.hard.commit]
+    in_force = {one.configuration.members() for one in state.configurations[len(committed) - 1 :]}
+    if committed and len(in_force) == 1 and len(in_force.pop()) < 3:  # no quorum without this replica
+        return state.last_index
     return state.hard.commit
 
 
@@ -71,7 +79,12 @@ def start_history(state: PartitionState, voters: Iterable[str], history: int) ->
     """The write that starts this history in a log that was taken from a checkpoint; none if it has."""
     if any(fork.history == history for fork in forks_in(state.configurations)):
         return []
-    return [forced(state, voters, "continued from a checkpoint", history=history)]
+    return [forced(state, voters, "continued from a checkpoint", history=history, cause=CONTINUED)]
+
+
+def found_history(partition: int, history: int) -> PartitionWrite:
+    """The write that starts this history in the empty log of a store without a cluster."""
+    return forced(PartitionState(partition), (), "", history=history, cause=FOUNDED)
 
 
 def own_events(

@@ -1,8 +1,10 @@
-"""Histories: how a saved position is told from one that a restore or a forced recovery has invalidated.
+"""Histories: how a valid saved position is told from one of a lost event, or of another store.
 
 A restore and `unsafe-recover` continue a log from a point before its real end, so later events reuse the
 indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
-configuration entry that starts it (`forced`) carries a random id. A log begins in the history `ORIGIN`.
+configuration entry that starts it (`forced`) carries a random id. A new cluster or store reuses all numbers
+of the one that it replaces, so it starts a history too, before its first event. The stores that commit
+74fe1e89 and earlier ones created all begin in the history `ORIGIN`.
 
 A history id is used by one log only, and a log is linear within a history. So two logs that have the same
 history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
@@ -12,17 +14,18 @@ tokens and table rows therefore store the history of the last event that they ha
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 ORIGIN = 0
-"""The history of a log that was never restored or recovered."""
-RESTORING_HISTORY = 1
-"""The history of the entries that `restore` itself appends, which hold no events. They must be the same on
-every machine, so the restored cluster's own history starts later, at its founding."""
+"""The history of a log before its first fork."""
 INDEX_BITS = 42
 HISTORY_MAX = (1 << 63 - INDEX_BITS) - 1
 """A history id and a log index share one 63-bit number (`stamped`)."""
+FOUNDED = "founded"
+"""The cause of the fork with which a new cluster or store begins."""
+CONTINUED = "continued"
+"""The cause of a fork after which new events may reuse the numbers of lost ones."""
 
 
 class Fork(NamedTuple):
@@ -31,6 +34,9 @@ class Fork(NamedTuple):
 
     after: int
     history: int
+    cause: str = ""
+    """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. Commit 74fe1e89 records none, and reads
+    only pairs (`pairs_of`)."""
 
 
 Lineage = Sequence[Fork]
@@ -38,13 +44,39 @@ Lineage = Sequence[Fork]
 
 
 def history_id(entropy: bytes) -> int:
-    """A history id that depends on these bytes alone."""
+    """A history id that depends on these bytes alone. It is never 1, which restores of 74fe1e89 used."""
     return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
 
 
 def lineage_of(pairs: Iterable[Sequence[int]]) -> Lineage:
     """A lineage from its serialized form, a list of `[after, history]`."""
     return tuple([Fork(after, history) for after, history in pairs])
+
+
+def pairs_of(lineage: Lineage) -> list[tuple[int, int]]:
+    """The serialized form of a lineage, without the causes."""
+    return [(fork.after, fork.history) for fork in lineage]
+
+
+def lineage_details(lineage: Lineage) -> dict[str, Any]:
+    """A lineage as the details of a `HistoryChanged` error."""
+    return {"forks": pairs_of(lineage), "causes": [fork.cause for fork in lineage]}
+
+
+def lineage_in(details: Mapping[str, Any]) -> Lineage:
+    """The inverse of `lineage_details`. Empty if the details hold no lineage."""
+    pairs = details.get("forks", ())
+    causes = details.get("causes") or [""] * len(pairs)
+    return tuple([Fork(pair[0], pair[1], cause) for pair, cause in zip(pairs, causes, strict=True)])
+
+
+def founding_of(lineage: Lineage) -> Lineage:
+    """The lineage before any restore or recovery.
+
+    A position that was saved without a history is taken to have this one. The library of commit 103af6a
+    saves such positions, also of a new cluster, and they must stay valid there.
+    """
+    return tuple([fork for fork in lineage[:1] if fork.cause == FOUNDED])
 
 
 def current_history(lineage: Lineage) -> int:

@@ -9,12 +9,14 @@ are three passes, each with its own cursor (`Progress`):
 2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
    only occupy positions and have no index rows. The record that it superseded goes too. Two hollow parts of
    a stream stay: the first carries its creation time, and the last deleted one may carry its newest version
-   and its tag's newest number.
+   and its tag's newest number. So does its last one before each fork (`history`), which tells what the
+   stream and its tag had reached there.
 3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
    resets stay (`groups.sets_position`).
 
-An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term. Every step is
-idempotent and stores its progress atomically with its changes, so a crash only repeats work.
+An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
+a fork. Every step is idempotent and stores its progress atomically with its changes, so a crash only
+repeats work.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ from allsource.storage.model.entry import (
     make_gap,
 )
 from allsource.storage.model.groups import sets_position
-from allsource.storage.model.log import StreamSlice, progress_key
+from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
 from allsource.storage.model.retention_sizes import Log
 
@@ -64,6 +66,8 @@ collecting saves rewriting it once for each."""
 
 class Store(Log, Protocol):
     """The part of `Storage` that scavenging needs."""
+
+    def load(self, partition: int) -> PartitionState: ...
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None: ...
 
@@ -133,6 +137,7 @@ class Scavenge:
         self._current = DeletionView(store, partition, bound)
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
+        self._fork_ends = [fork.after for fork in forks_in(store.load(partition).configurations)]
 
     def steps(self) -> Iterator[None]:
         """Run all passes. Forgetting comes first, because it also clears what it touches."""
@@ -239,13 +244,13 @@ class Scavenge:
         for entry in changed:
             if entry.kind == GAP:
                 if merged and merged[-1].index == entry.index - 1:
-                    if joined := _joined(merged[-1], entry):
+                    if joined := self._joined(merged[-1], entry):
                         merged.pop()
                         entry = joined
                 elif entry.index > 1:
-                    entry = _joined(self._entry(entry.index - 1), entry) or entry
+                    entry = self._joined(self._entry(entry.index - 1), entry) or entry
                 if entry.index < self._bound and entry.index + 1 not in indexes:
-                    entry = _joined(entry, self._entry(entry.index + 1)) or entry
+                    entry = self._joined(entry, self._entry(entry.index + 1)) or entry
             merged.append(entry)
         if merged:
             as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
@@ -292,7 +297,8 @@ class Scavenge:
         if parts and parts[0].stream.startswith(DELETIONS) and not marks:
             gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
             return NewAppend(Append((gone,)), ())
-        if all(map(self._is_forgotten, parts)):  # all or none, so that a retry gets the whole result
+        # All or none, so that a retry gets the whole result.
+        if all(self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts):
             return NewAppend(Append(tuple(filler(part.count) for part in parts), marks), ())
         cleared = [_cleared(entry, one, self._state_of(one.part, self._current)) for one in placed]
         data = tuple(packed for _, every in cleared for packed in every)
@@ -308,6 +314,22 @@ class Scavenge:
             return True
         first_version = self._state_of(part, self._expired).first_version
         return part.first_version > 1 and part.last_version < first_version - 1
+
+    def _ends_at_fork(self, part: Part, index: int) -> bool:
+        """Whether a part of the entry at `index` is its stream's last one before a fork."""
+        ends = [end for end in self._fork_ends if end >= index]
+        if not ends or is_filler(part):
+            return False
+        following = self._slices(part.stream, part.last_version + 1, 1)
+        return not following or following[0].index > min(ends)
+
+    def _joined(self, earlier: Entry, later: Entry) -> Entry | None:
+        """One gap for two adjacent entries, or None unless both are gaps of one term and one history."""
+        if not earlier.kind == later.kind == GAP or earlier.term != later.term:
+            return None
+        if earlier.count + later.count > GAP_POSITIONS_MAX or earlier.index in self._fork_ends:
+            return None
+        return make_gap(later, earlier.first_index, earlier.first_position)
 
     def _state_of(self, part: Part, view: DeletionView) -> DeletionState:
         return INTACT if not view.bound or is_filler(part) else view.state_of(part.stream)
@@ -348,12 +370,3 @@ def _with_chunks(part: Part, chunks: tuple[ChunkHead, ...]) -> Part:
         part.types,
         chunks,
     )
-
-
-def _joined(earlier: Entry, later: Entry) -> Entry | None:
-    """One gap for two adjacent entries, or None unless both are gaps of one term."""
-    if not earlier.kind == later.kind == GAP or earlier.term != later.term:
-        return None
-    if earlier.count + later.count > GAP_POSITIONS_MAX:
-        return None
-    return make_gap(later, earlier.first_index, earlier.first_position)

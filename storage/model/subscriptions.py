@@ -23,7 +23,7 @@ import msgpack
 from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
 from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, check_event_type
-from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
+from allsource.storage.model.history import FOUNDED, HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
 from allsource.storage.model.notices import Notice, is_record
 from allsource.storage.model.partition import (
     OWN,
@@ -220,20 +220,36 @@ class Span(NamedTuple):
 Cursor = dict[Track, int]
 """For each track, the number that comes next."""
 
-_IN_ORIGIN, _WITH_HISTORIES = 1, 2
-"""Versions of a cursor's text. The first has no histories: all its events are of `ORIGIN`."""
+# A cursor is `[version, kind, scope, *numbers, *histories]`. The version says which histories follow.
+_NO_HISTORY = 1
+"""None, and they are unknown (`history.founding_of`)."""
+_IN_ORIGIN = 1.0
+"""None, and all are `ORIGIN`. Earlier releases read it as version 1, so a cluster that they founded gives
+cursors that they can use during a rolling upgrade."""
+_HISTORY_PER_TRACK = 2
+_FOUNDING_HISTORY = 3
+"""One for all tracks. It keeps the cursors of a cluster that was never restored short."""
 _KINDS = ("everything", "partition", "stream", "tag")
 
 
 def write_cursor(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage] | None = None) -> str:
-    """Encode a cursor as text that is safe in URLs and headers. `lineages` covers the tracks with forks."""
-    version, histories = _IN_ORIGIN, []
-    if lineages:
-        found = [history_at(lineages.get(track, ()), following - 1) for track, following in cursor.items()]
-        if any(found):
-            version, histories = _WITH_HISTORIES, found
+    """Encode a cursor as text that is safe in URLs and headers. `lineages` covers the tracks with forks.
+    If it is None, the text names no history."""
+    version, histories = (_NO_HISTORY, []) if lineages is None else _histories(cursor, lineages)
     packed: bytes = msgpack.packb([version, *_scope(list(cursor)), *cursor.values(), *histories])
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
+
+
+def _histories(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage]) -> tuple[float, list[int]]:
+    """The version of a cursor's text, and the histories that it lists."""
+    if not lineages:
+        return _IN_ORIGIN, []
+    if len(cursor) > 1:
+        distinct = {lineages.get(track, ()) for track, following in cursor.items() if following > 1}
+        if len(distinct) == 1 and len(shared := distinct.pop()) == 1 and shared[0].cause == FOUNDED:
+            return _FOUNDING_HISTORY, [shared[0].history]
+    histories = [history_at(lineages.get(track, ()), following - 1) for track, following in cursor.items()]
+    return (_HISTORY_PER_TRACK, histories) if any(histories) else (_IN_ORIGIN, [])
 
 
 def read_cursor(text: str, tracks: Sequence[Track]) -> Cursor:
@@ -244,30 +260,48 @@ def read_cursor(text: str, tracks: Sequence[Track]) -> Cursor:
 def read_cursor_and_lineages(text: str, tracks: Sequence[Track]) -> tuple[Cursor, dict[Track, Lineage]]:
     """Like `read_cursor`, and also return the part of each lineage that the text holds: its last
     history."""
+    version, kind, scope, numbers, histories = _fields(text)
+    if (kind, scope) != _scope(tracks) or len(numbers) != len(tracks):
+        raise InvalidRequest(
+            f"the cursor {shown(text)} belongs to another subscription: a different stream, tag or"
+            " partition, or a cluster with a different number of partitions"
+        )
+    cause = FOUNDED if version == _FOUNDING_HISTORY else ""
+    lineages: dict[Track, Lineage] = {
+        track: (Fork(0, history, cause),)
+        for track, history in zip(tracks, histories, strict=True)
+        if history
+    }
+    return dict(zip(tracks, numbers, strict=True)), lineages
+
+
+def names_history(text: str) -> bool:
+    """Whether a cursor says which history its events belong to. Raises `InvalidRequest`."""
+    version = _fields(text)[0]
+    return version != _NO_HISTORY or isinstance(version, float)
+
+
+def _fields(text: str) -> tuple[object, object, object, list[int], list[int]]:
+    """The version, kind and scope of a cursor's text, and the number and history of each track."""
     try:
         raw = base64.b64decode(text.encode("ascii") + b"=" * (-len(text) % 4), b"-_", validate=True)
         version, kind, scope, *numbers = msgpack.unpackb(raw)
     except (ValueError, TypeError, AttributeError, msgpack.UnpackException) as error:
         raise _no_cursor(text) from error
     histories = [ORIGIN] * len(numbers)
-    if version == _WITH_HISTORIES:
+    if version == _HISTORY_PER_TRACK:
         numbers, histories = numbers[: len(numbers) // 2], numbers[len(numbers) // 2 :]
+    elif version == _FOUNDING_HISTORY and numbers:
+        *numbers, shared = numbers
+        histories = [ORIGIN if following == 1 else shared for following in numbers]
     if (
-        version not in (_IN_ORIGIN, _WITH_HISTORIES)
+        version not in (_NO_HISTORY, _HISTORY_PER_TRACK, _FOUNDING_HISTORY)
         or len(histories) != len(numbers)
         or not all(type(one) is int and 1 <= one <= NUMBER_MAX for one in numbers)
         or not all(type(one) is int and 0 <= one <= HISTORY_MAX for one in histories)
     ):
         raise _no_cursor(text)
-    if (kind, scope) != _scope(tracks) or len(numbers) != len(tracks):
-        raise InvalidRequest(
-            f"the cursor {shown(text)} belongs to another subscription: a different stream, tag or"
-            " partition, or a cluster with a different number of partitions"
-        )
-    lineages: dict[Track, Lineage] = {
-        track: (Fork(0, history),) for track, history in zip(tracks, histories, strict=True) if history
-    }
-    return dict(zip(tracks, numbers, strict=True)), lineages
+    return version, kind, scope, numbers, histories
 
 
 def _scope(tracks: Sequence[Track]) -> tuple[int, int]:

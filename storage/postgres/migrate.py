@@ -24,6 +24,7 @@ from uuid import uuid4
 
 from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
+from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1
 from allsource.storage.postgres.driver import Target, driver, quoted
@@ -37,6 +38,8 @@ REVISED_VERSION = 5
 REVISION = 1
 """Raise it with every change of `revision.sql`."""
 DELETION_VERSION = 6
+_HISTORY = "history"
+"""The row of `meta` that holds a repository's history id, in decimal. A node has its forks in its logs."""
 
 _log = logging.getLogger("allsource.migration")
 
@@ -322,18 +325,31 @@ async def _apply_revision(connection: Any) -> None:
 
 
 async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identity:
-    row = await connection.fetchrow("SELECT * FROM store") or await connection.fetchrow(
-        "INSERT INTO store (log_format, kind, partitions, cluster_id, node_id, replica_id)"
-        " VALUES ($1, $2, $3, $4, $5, $6) RETURNING *",
-        FORMAT,
-        wanted.kind,
-        wanted.partitions,
-        wanted.cluster_id,
-        wanted.node_id,
-        uuid4().hex,
-    )
+    row = await connection.fetchrow("SELECT * FROM store")
+    if row is None:
+        row = await connection.fetchrow(
+            "INSERT INTO store (log_format, kind, partitions, cluster_id, node_id, replica_id)"
+            " VALUES ($1, $2, $3, $4, $5, $6) RETURNING *",
+            FORMAT,
+            wanted.kind,
+            wanted.partitions,
+            wanted.cluster_id,
+            wanted.node_id,
+            uuid4().hex,
+        )
+        if wanted.kind == REPOSITORY:
+            history = b"%d" % history_id(uuid4().bytes)
+            await connection.execute("INSERT INTO meta VALUES ($1, $2)", _HISTORY, history)
     _check_owner(row, target, wanted)
     return Identity(row["cluster_id"], row["node_id"], row["replica_id"], row["incarnation"])
+
+
+async def repository_lineage(connection: Any) -> Lineage:
+    """The lineage of every track of a repository. It is empty if an earlier release created the schema."""
+    if not await connection.fetchval("SELECT has_table_privilege('meta', 'SELECT')"):
+        return ()  # earlier releases did not need this privilege
+    history = await connection.fetchval("SELECT value FROM meta WHERE name = $1", _HISTORY)
+    return () if history is None else (Fork(0, int(history), FOUNDED),)
 
 
 def _check_owner(row: Any, target: Target, wanted: SchemaOwner) -> None:

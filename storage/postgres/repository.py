@@ -38,6 +38,7 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event, new_event_id
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import (
@@ -56,7 +57,13 @@ from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, TAG_MARK
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
-from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, allow_deletions, prepare
+from allsource.storage.postgres.migrate import (
+    REPOSITORY,
+    SchemaOwner,
+    allow_deletions,
+    prepare,
+    repository_lineage,
+)
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.scavenging import IS_NEEDED, Scavenging
 from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
@@ -133,6 +140,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             durability=durability,
         )
         self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
+        self._founding: Lineage = ()
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
@@ -142,6 +150,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
             nonlocal is_needed
             await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
             is_needed = await connection.fetchval(IS_NEEDED)
+            self._founding = await repository_lineage(connection)
+            self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
 
         await self._pool.open(open_schema)
         self._scavenger.open(is_needed=is_needed)
@@ -218,6 +228,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return count
 
     # -- reading
+
+    def _lineage(self, track: Track) -> Lineage:
+        return self._founding
 
     async def _newest(self, track: Track) -> int:
         kind, partition, name = track

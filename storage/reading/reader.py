@@ -67,6 +67,8 @@ class LogReader:
 
     def newest(self, request: PageRead, partition: int, bound: int) -> int:
         """The last version, tag number or position of what the read addresses, as of log index `bound`."""
+        if bound == 0:
+            return 0
         if isinstance(request, ReadPartition):
             return self.last_position(partition, bound)
         if isinstance(request, ReadTag):

@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import HistoryChanged
+from allsource.storage.model.errors import HistoryChanged, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Fork, Lineage, current_history
+from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.subscriptions import Selection, Span, Track
 
 WAIT_S = 30.0
@@ -49,8 +49,10 @@ class Tracks(NamedTuple):
     """Reads from a number on, up to a limit. Deletion records count as events."""
     newest: Callable[[Track], Awaitable[int]]
     """The newest number, even if that event is deleted."""
-    lineage: Callable[[int], Lineage]
-    """The lineage of a partition, by position."""
+    lineage: Callable[[Track], Lineage]
+    """The forks of a track, by its own numbers."""
+    may_lag: bool = False
+    """Whether the repository reads a copy that may lack acknowledged appends."""
 
 
 class RepositoryFeed:
@@ -71,12 +73,14 @@ class RepositoryFeed:
     async def follow(
         self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
-        if history != current_history(self._tracks.lineage(track.partition)):
-            raise HistoryChanged(f"{track} continues in another history")
         loop = asyncio.get_running_loop()
         end = loop.time() + (WAIT_S if waits else 0.0)
         while (newest := await self.newest(track)) < first and loop.time() < end:
             await self._news.wait(self._look_every_s)
+        if history != current_history(self._tracks.lineage(track)):
+            raise HistoryChanged(f"{track} continues in another history")
+        if newest + 1 < first and self._tracks.may_lag:
+            raise Unavailable(f"this standby has {track} up to event {newest}, and not yet {first - 1}")
         if newest < first:  # the subscriber must learn if the track ends before `first`
             return Span(first, first, newest, [])
         found = await self._tracks.read(track, first, limit)
@@ -92,23 +96,7 @@ class RepositoryFeed:
         return await self._tracks.newest(track)
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        forks = self._tracks.lineage(track.partition)
-        return tuple([Fork(await self._number_at(track, after), history) for after, history in forks])
-
-    async def _number_at(self, track: Track, position: int) -> int:
-        """The number of the track's last event at or before a position of its partition. A deleted event
-        counts as later, unless an event after it shows that it was not."""
-        if track.kind == "partition":
-            return position
-        low, high = 0, await self.newest(track)
-        while low < high:
-            middle = (low + high + 1) // 2
-            found = await self._tracks.read(track, middle, 1)
-            if found and found[0].position <= position:
-                low = middle
-            else:
-                high = middle - 1
-        return low
+        return self._tracks.lineage(track)
 
     async def time_at(self, track: Track, number: int) -> int:
         found = await self._tracks.read(track, number, 1)

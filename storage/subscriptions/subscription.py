@@ -6,7 +6,8 @@ therefore of one stream or tag, stay in order; events of different partitions in
 
 Each request names the history that the track follows. When a restore or a forced recovery has started
 another one, the subscription fetches the track's lineage. It continues if everything that it has read still
-exists, and raises `HistoryChanged` if not.
+exists, and raises `HistoryChanged` if not. It raises the same for a cursor of another store, and for one
+that is past the end of its track.
 
 Deleted events are covered and counted like any others (`Span.deleted`). Feeds supply deletion records as
 events, so that coverage stays exact; the subscription removes them unless its selection asks for notices.
@@ -35,13 +36,21 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage, common_end, current_history
+from allsource.storage.model.history import (
+    ORIGIN,
+    Lineage,
+    common_end,
+    current_history,
+    founding_of,
+    lineage_in,
+)
 from allsource.storage.model.notices import without_records
 from allsource.storage.model.subscriptions import (
     Cursor,
     Selection,
     Span,
     Track,
+    names_history,
     read_cursor_and_lineages,
     write_cursor,
 )
@@ -174,6 +183,8 @@ class Subscription:
         self._cursor: Cursor = {}
         self._lineages: dict[Track, Lineage] = {}
         """The lineages of the tracks that have forks."""
+        self._knows_history = True
+        """False until the feed has responded, if the cursor names no history."""
         self.trusts_cursor = False
         """Set it before opening to accept the numbers in `after` in the current history, whichever it
         is."""
@@ -199,6 +210,7 @@ class Subscription:
         tracks = self._selection.tracks(self._partition_count)
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
+            self._knows_history = names_history(self._after)
         else:
             if self._start != "beginning":  # first, so that a concurrent fork is detected
                 found = await asyncio.gather(*[self._feed.lineage(track) for track in tracks])
@@ -244,7 +256,7 @@ class Subscription:
         """The position after the last delivered event or batch."""
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
-        return write_cursor(self._cursor, self._lineages)
+        return write_cursor(self._cursor, self._lineages if self._knows_history else None)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
         while found := await self.next_unless_closed():
@@ -304,7 +316,7 @@ class Subscription:
     async def next_span(self) -> tuple[Track, Span]:
         """Return the next span. The caller delivers its events, and reports them with `passed`."""
         while not self._ready:
-            if isinstance(self._failure, HistoryChanged):
+            if isinstance(self._failure, HistoryChanged) and "newest" not in self._failure.details:
                 self._failure.details["cursor"] = await self._rewound()
             if self._failure is not None:
                 raise self._failure
@@ -386,13 +398,15 @@ class Subscription:
             try:
                 span = await self._follow(track, first, waits=waits, trusted=trusted)
                 span.check(track, first, self._selection)
+                if first > span.newest + 1 and first > (newest := await self._feed.newest(track)) + 1:
+                    raise _ahead_of_store(track, first - 1, newest)  # and not only of a lagging replica
             except (Unavailable, Corrupt) as error:
                 unreadable += isinstance(error, Corrupt)
                 if self._feed.is_closed or unreadable > _UNREADABLE_MAX:
                     raise
                 self.trouble = error
             else:
-                self.trouble = None if first <= span.newest + 1 else _ahead_of_store(track, span)
+                self.trouble = None
                 return span
             await asyncio.sleep(min(_BACKOFF_S * 2**tries, _BACKOFF_MAX_S) * random.uniform(0.5, 1))
             tries = min(tries + 1, 10)
@@ -403,14 +417,21 @@ class Subscription:
         while True:
             history = self.history_of(track)
             try:
-                return await self._feed.follow(
+                span = await self._feed.follow(
                     track, first, self._selection, self._page, waits=waits, history=history
                 )
-            except HistoryChanged:
-                pass
-            lineage = await self._feed.lineage(track)
+            except HistoryChanged as changed:
+                # A replica that lags may list fewer forks than the subscription knows.
+                lineage = lineage_in(changed.details) if history == ORIGIN else ()
+            else:
+                self._knows_history = True
+                return span
+            lineage = lineage or await self._feed.lineage(track)
             if current_history(lineage) == history:
                 raise Unavailable(f"a replica of {track} has not caught up with a restore or recovery yet")
+            if not self._knows_history:
+                self._knows_history = True
+                self._lineages = dict.fromkeys(self._cursor, founding_of(lineage))
             end = common_end(self._lineages.get(track, ()), first - 1, lineage)
             if end != first - 1 and not trusted:
                 raise _history_changed(track, first - 1, end)
@@ -422,9 +443,9 @@ def _history_changed(track: Track, last: int, end: int | None) -> HistoryChanged
     if end is not None:
         what = f"events {end + 1} to {last}, which the cursor has passed, were lost"
     return HistoryChanged(
-        f"{track} was restored or recovered: {what}. Rebuild what you derived from the events and "
-        "subscribe from the beginning; or, to keep it, continue after the `cursor` in this error's details "
-        "if there is one",
+        f"{track} was restored, recovered or re-created: {what}. Rebuild what you derived from the events "
+        "and subscribe from the beginning; or, to keep it, continue after the `cursor` in this error's "
+        "details if there is one",
         partition=track.partition,
     )
 
@@ -441,11 +462,14 @@ def _events_deleted(track: Track, span: Span, after: str) -> EventsDeleted:
     )
 
 
-def _ahead_of_store(track: Track, span: Span) -> Unavailable:
-    """The error for a cursor past the end of its track. It is harmless if the replica is only lagging."""
-    return Unavailable(
-        f"{track} ends at {span.newest}, but the cursor expects event {span.first} next: the cursor"
-        " belongs to another store, or this store is an older copy"
+def _ahead_of_store(track: Track, last: int, newest: int) -> HistoryChanged:
+    return HistoryChanged(
+        f"{track} ends at {newest}, but the cursor has passed event {last}: the cursor belongs to another"
+        " store, or this store is an older copy. Rebuild what you derived from the events and subscribe"
+        " from the beginning",
+        partition=track.partition,
+        newest=newest,
+        cursor=None,
     )
 
 

@@ -1,4 +1,4 @@
-"""Saved positions across a restore and a forced recovery: valid before the fork, rejected after it."""
+"""Saved positions across a restore, a forced recovery and a new founding: valid up to the fork only."""
 
 from __future__ import annotations
 
@@ -20,6 +20,9 @@ from allsource.client import HandlerFailed, HistoryChanged, NewEvent, SqliteTabl
 from allsource.client.consuming import consumer as consumer_module
 from allsource.config.load import load_settings
 from allsource.node.consumer_groups import coordinator
+from allsource.node.replica import assembly
+from allsource.storage.model.history import ORIGIN
+from allsource.storage.model.subscriptions import Selection, read_cursor, write_cursor
 from allsource.storage.repository import RocksDBEventStreamRepository
 from tests.client.consuming.test_consumers import Running
 from tests.node.test_daemon import Nodes
@@ -57,6 +60,11 @@ class Store:
             data /= "checkpoints/saved"
         await self.nodes.stop()
         shutil.copytree(data, self._directory / "saved")
+        await self.start()
+
+    async def re_create(self):
+        await self.nodes.stop()
+        shutil.rmtree(self._directory / "first")
         await self.start()
 
     async def go_back(self):
@@ -122,6 +130,32 @@ async def check_cursors(source, kept, lost):
         assert await follow(source, selection, start="end") == ([], end)
 
 
+async def check_rejected(source, foreign):
+    for selection, cursor in zip(SELECTIONS, foreign, strict=True):
+        with pytest.raises(HistoryChanged):
+            await follow(source, selection, after=cursor)
+
+
+async def count(store, db, until_events):
+    """Run a consumer with a table, until the table has this many events."""
+    async with store.nodes.client() as client, Running() as running:
+
+        @client.consumer("totals", prefix="order-", table=(table := SqliteTable(db)))
+        async def handle(event, context):
+            with db:
+                db.execute("INSERT INTO seen VALUES (?)", [event.json()])
+                table.advance(context)
+
+        task = running.start(handle)
+        await until(lambda: task.done() or len(seen(db)) >= until_events)
+        handle.stop()
+        await task
+
+
+def seen(db):
+    return [era for (era,) in db.execute("SELECT * FROM seen")]
+
+
 async def test_cursors_and_tokens_are_valid_up_to_the_fork(store):
     async with store.nodes.client() as client:
         kept_token, kept = await write(client.append, "old", 2), await cursors(client)
@@ -173,23 +207,6 @@ async def test_a_second_continuation_of_the_same_point_is_another_history(store)
 
 
 async def test_a_table_is_valid_up_to_the_fork(store):
-    async def count(db, until_events):
-        async with store.nodes.client() as client, Running() as running:
-
-            @client.consumer("totals", prefix="order-", table=(table := SqliteTable(db)))
-            async def handle(event, context):
-                with db:
-                    db.execute("INSERT INTO seen VALUES (?)", [event.json()])
-                    table.advance(context)
-
-            task = running.start(handle)
-            await until(lambda: task.done() or len(seen(db)) >= until_events)
-            handle.stop()
-            await task
-
-    def seen(db):
-        return [era for (era,) in db.execute("SELECT * FROM seen")]
-
     async def add(era, events):
         async with store.nodes.client() as client:
             await write(client.append, era, events)
@@ -197,25 +214,25 @@ async def test_a_table_is_valid_up_to_the_fork(store):
     with closing(sqlite3.connect(":memory:")) as ahead, closing(sqlite3.connect(":memory:")) as kept:
         ahead.execute("CREATE TABLE seen (era)")
         await add("old", 2)
-        await count(ahead, 2)
+        await count(store, ahead, 2)
         ahead.backup(kept)
         await store.save()
         await add("lost", 2)
-        await count(ahead, 4)
+        await count(store, ahead, 4)
         await store.go_back()
         await add("new", 3)
-        await count(kept, 5)
+        await count(store, kept, 5)
         await add("newer", 1)
-        await count(kept, 6)
+        await count(store, kept, 6)
         assert seen(kept) == ["old"] * 2 + ["new"] * 3 + ["newer"]
         with pytest.raises(HandlerFailed) as refused:
-            await count(ahead, 5)
+            await count(store, ahead, 5)
         assert refused.value.details["reason"] == "history_changed"
         with ahead:
             ahead.execute(
                 "UPDATE allsource_marks SET position = ?", [refused.value.details["last_position"]]
             )
-        await count(ahead, 8)
+        await count(store, ahead, 8)
         assert seen(ahead) == ["old"] * 2 + ["lost"] * 2 + ["new"] * 3 + ["newer"]
 
 
@@ -258,6 +275,77 @@ async def test_an_export_does_not_continue_past_lost_events(store, tmp_path):
     refused = await export()
     assert refused.returncode != 0
     assert "history_changed" in refused.stderr
+
+
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+@pytest.mark.parametrize("first_is_released", [False, True])
+async def test_a_re_created_cluster_rejects_the_cursors_tokens_and_rows_of_the_old_one(
+    store, monkeypatch, first_is_released
+):
+    if first_is_released:  # such a cluster has no history of its own
+        with monkeypatch.context() as patch:
+            patch.setattr(assembly, "_founding_history", lambda context: ORIGIN)
+            await store.re_create()
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE seen (era)")
+        async with store.nodes.client() as client:
+            token, old = await write(client.append, "old", 2), await cursors(client)
+        await count(store, db, 2)
+        await store.re_create()
+        async with store.nodes.client() as client:
+            await write(client.append, "new", 3)
+            await check_rejected(client, old)
+            with pytest.raises(HistoryChanged):
+                await client.read_stream(STREAM, consistency="local", token=token)
+        with pytest.raises(HandlerFailed) as refused:
+            await count(store, db, 3)
+        assert (refused.value.details["reason"], seen(db)) == ("history_changed", ["old"] * 2)
+
+
+@pytest.mark.parametrize("store", ["restore"], indirect=True)
+async def test_cursors_and_rows_without_a_history_are_valid_in_the_founding_one(store):
+    """The library of commit 103af6a stores them so."""
+
+    def unnamed(texts):
+        tracks = [Selection(**selection).tracks(1) for selection in SELECTIONS]
+        return [write_cursor(read_cursor(*pair)) for pair in zip(texts, tracks, strict=True)]
+
+    with closing(sqlite3.connect(":memory:")) as db:
+        db.execute("CREATE TABLE seen (era)")
+        async with store.nodes.client() as client:
+            await write(client.append, "old", 2)
+            kept = unnamed(await cursors(client))
+        await count(store, db, 2)
+        with db:
+            db.execute("UPDATE allsource_marks SET lineage = NULL")
+        await store.save()
+        async with store.nodes.client() as client:
+            await write(client.append, "lost", 2)
+            assert (await follow(client, {}, after=kept[0]))[0] == ["lost"] * 2
+            lost = unnamed(await cursors(client))
+        await store.go_back()
+        async with store.nodes.client() as client:
+            await write(client.append, "new", 3)
+            await check_cursors(client, kept, lost)
+        await count(store, db, 5)
+        assert seen(db) == ["old"] * 2 + ["new"] * 3
+
+
+@pytest.mark.parametrize("scavenges", [False, True])
+async def test_deleted_events_do_not_move_a_fork(tmp_path, scavenges):
+    async with RocksDBEventStreamRepository(tmp_path / "original") as events:
+        await write(events.append, "old", 4)
+        kept = await cursors(events)
+        await events.checkpoint(tmp_path / "copy")
+        await write(events.append, "lost", 1)
+        lost = await cursors(events)
+    async with RocksDBEventStreamRepository(tmp_path / "copy", deduplication_window_s=0) as events:
+        await write(events.append, "deleted", 3)
+        await write(events.append, "new", 3)
+        await events.truncate(STREAM, before=8)
+        if scavenges:
+            await events.scavenge()
+        await check_cursors(events, kept, lost)
 
 
 async def test_a_checkpoint_that_is_opened_as_a_repository_starts_a_history(tmp_path):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 from allsource.storage.interface import INDEX_MAX, Refusal
 from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.errors import DiskFull, Unavailable
-from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice, TagHead, TagSlice
+from allsource.storage.model.log import MarkAt, PartitionState, StreamHead, StreamSlice, TagHead, TagSlice
 from tests.simulation.disk import Rewrite
 
 if TYPE_CHECKING:
@@ -74,6 +74,9 @@ class NodeLog:
     ) -> list[TagSlice]:
         found = self._node.disk.index[partition].tag_slices.get(tag, [])
         return _wanted(found, from_number, forward)[:slices_max]
+
+    def load(self, partition: int) -> PartitionState:
+        return self._node.disk.load(partition)
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
         self._node.invariants.rewriting(self._node, partition, entries)

@@ -44,11 +44,10 @@ from allsource.storage.repository import (
 )
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
-from allsource.storage.subscriptions import repository_feed
 from tests.examples import literal, replaced
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
 from tests.storage.rocksdb.test_rocksdb import copy_while_open, open_rocks
-from tests.waiting import DEADLINE_S, block_calls, until
+from tests.waiting import DEADLINE_S, block_calls
 
 
 class MemoryRepositoryBackend:
@@ -166,21 +165,6 @@ async def test_entering_an_open_repository_fails_and_leaves_it_usable() -> None:
     await events.__aexit__(None, None, None)
     async with events:
         assert await events.count_streams() == 0
-
-
-async def test_a_cursor_from_a_newer_store_is_reported_as_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repository_feed, "WAIT_S", 0.01)
-    async with open_repository("memory://") as events, events.subscribe(stream="s") as subscription:
-        await events.append_to_stream("s", new(3))
-        await anext(subscription.batches())
-        cursor = subscription.cursor
-    async with open_repository("memory://") as older:
-        await older.append_to_stream("s", new(1))
-        async with older.subscribe(stream="s", after=cursor) as subscription:
-            await until(lambda: subscription.trouble is not None)
-            assert "ends at 1, but the cursor expects event 4" in str(subscription.trouble)
-            await older.append_to_stream("s", new(2))
-            await until(lambda: subscription.trouble is None)
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no processes are forked here")

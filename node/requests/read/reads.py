@@ -11,7 +11,7 @@ distinguishes the three consistency levels:
 A token also names a history (rule 40). A token with an index is rejected if that entry belongs to another
 history here. A subscription states the history that it follows as a token with index 0. That token is
 rejected unless the history is the current one, and the leader's error lists the forks of what was to be
-read.
+read. Any replica lists the fork of the founding, so that a new subscription needs no leader.
 
 A local read can also wait for new events (`long_polls`).
 
@@ -59,7 +59,15 @@ from allsource.storage.model.errors import (
     Overloaded,
     ShuttingDown,
 )
-from allsource.storage.model.history import Lineage, end_of, history_at, stamped
+from allsource.storage.model.history import (
+    Fork,
+    Lineage,
+    end_of,
+    founding_of,
+    history_at,
+    lineage_details,
+    stamped,
+)
 from allsource.storage.model.partition import OWN
 
 Answer = Found | MemberShare
@@ -309,17 +317,19 @@ class Reads:
         if context.history == history_at(lineage, context.min_index or INDEX_MAX):
             return None
         error = HistoryChanged(
-            f"token {request.token!r} belongs to another history of partition {partition}: a restore or a "
-            "forced recovery has lost the append that returned it. Read without the token, and repeat the "
-            "append if it is still wanted",
+            f"token {request.token!r} belongs to another history of partition {partition}: another cluster "
+            "returned it, or a restore or a forced recovery has lost its append. Read without the token, "
+            "and repeat the append if it is still wanted",
             partition=partition,
         )
         if context.min_index:
             self._instruments.refused(error)
-        elif isinstance(request, PageRead) and not context.local:
-            error.details["forks"] = [
-                [self._pages.newest(request, partition, fork.after), fork.history] for fork in lineage
+        elif isinstance(request, PageRead) and (not context.local or lineage == founding_of(lineage)):
+            forks = [
+                Fork(self._pages.newest(request, partition, fork.after), fork.history, fork.cause)
+                for fork in lineage
             ]
+            error.details.update(lineage_details(forks))
         return error
 
     def _read(self, request: ReadRequest, partition: int, bound: int, user: str) -> Answer:

@@ -38,7 +38,7 @@ from allsource.client.consuming.table_schema import (
     create_in_postgres,
 )
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
-from allsource.storage.model.history import Lineage, common_end, lineage_of
+from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 
 if TYPE_CHECKING:
     import sqlite3
@@ -51,7 +51,7 @@ _log = logging.getLogger("allsource.consumer")
 _T = TypeVar("_T")
 
 _LINEAGE_COLUMN = "lineage text"
-"""JSON, or NULL for a partition without forks. An older table gets the column when it first needs it."""
+"""JSON, or NULL if an earlier release wrote the row. An older table gets the column at its first claim."""
 _CREATE = f"""
 CREATE TABLE IF NOT EXISTS {TABLE} (
     name text NOT NULL, partition integer NOT NULL, position bigint NOT NULL, generation bigint NOT NULL,
@@ -148,12 +148,17 @@ class RetryingTable:
         self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
     ) -> None:
         """Check the row's position against the partition's lineage, which the row has from then on."""
-        seen = lineage_of(json.loads(await table.lineage(group, partition) or "[]"))
-        if seen == self._lineage:
+        stored, current = await table.lineage(group, partition), json.dumps(pairs_of(self._lineage))
+        if stored == current:
             return
+        seen = lineage_of(json.loads(stored)) if stored else founding_of(self._lineage)
         if position is not None and (end := common_end(seen, position, self._lineage)) != position:
             raise _history_changed(group, partition, position, end)
-        await table.set_lineage(group, partition, generation, json.dumps(self._lineage))
+        try:
+            await table.set_lineage(group, partition, generation, current)
+        except HandlerFailed:  # the role may not add the column
+            if self._lineage:
+                raise
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
@@ -419,9 +424,9 @@ def _outside(context: Context) -> InvalidRequest:
 def _history_changed(group: str, partition: int, position: int, end: int | None) -> HandlerFailed:
     keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
     return HandlerFailed(
-        f"group {group!r}: its table has handled partition {partition} up to position {position}, and a "
-        f"restore or a forced recovery has lost that event. Delete the group's rows in {TABLE} and the "
-        f"effects of its handler, so that it starts again{keep}",
+        f"group {group!r}: its table has handled partition {partition} up to position {position}, and "
+        "that event belongs to another cluster, or a restore or a forced recovery has lost it. Delete the "
+        f"group's rows in {TABLE} and the effects of its handler, so that it starts again{keep}",
         partition=partition,
         reason=HistoryChanged.code,
         last_position=end,

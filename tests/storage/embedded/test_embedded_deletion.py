@@ -58,7 +58,7 @@ async def test_no_file_holds_removed_data_after_scavenging(tmp_path, operation, 
                     ("order{1}", NewEvent("Noted", kept, encoding=BINARY), "any"),
                 ]
             )
-        entry = events._storage.entries_at(partition_of("order{1}"), [3])[0]
+        entry = events._storage.entries_at(partition_of("order{1}"), [4])[0]
         assert entry.parts[0].chunks[0].codec == ZSTD
         if reopens:
             await stack.aclose()
@@ -83,7 +83,7 @@ async def test_an_open_store_expires_and_scavenges_by_itself(tmp_path, monkeypat
     monkeypatch.setattr(scavenging, "INTERVAL_S", 0.001)
     async with open_repository(f"rocksdb://{tmp_path}") as events:
         partition = partition_of("log-1")
-        await until(lambda: not events._storage.entries_at(partition, [1])[0].parts[0].chunks)
+        await until(lambda: not events._storage.entries_at(partition, [2])[0].parts[0].chunks)
         assert payloads(await events.read_stream("log-1")) == [31]
     await until(lambda: asyncio.all_tasks() == tasks)
 
@@ -158,7 +158,7 @@ async def test_no_read_shows_a_deletion_before_it_is_durable(tmp_path, monkeypat
         for _ in range(200):
             await asyncio.sleep(0)
         assert not any(task.done() for task in tasks)
-        assert events._storage.entries_at(partition_of("a{t}"), [1])[0].parts[0].chunks
+        assert events._storage.entries_at(partition_of("a{t}"), [2])[0].parts[0].chunks
         may_sync.set()
         found = await asyncio.gather(*tasks, return_exceptions=True)
         assert [type(one) for one in found[1:3]] == [NotFound, NotFound]

@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+import base64
+
+import msgpack
 import pytest
 
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.forced import forced
-from allsource.storage.model.history import HISTORY_MAX, Fork, common_end, stamped, unstamped
+from allsource.storage.model.history import (
+    CONTINUED,
+    FOUNDED,
+    HISTORY_MAX,
+    Fork,
+    common_end,
+    stamped,
+    unstamped,
+)
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
-from allsource.storage.model.subscriptions import Track, read_cursor_and_lineages, write_cursor
+from allsource.storage.model.subscriptions import (
+    Track,
+    names_history,
+    read_cursor_and_lineages,
+    write_cursor,
+)
 from tests.storage.logs import LogModel
 
 TRACK = Track("partition", 3)
@@ -40,10 +56,33 @@ def test_what_two_lineages_have_in_common(seen, number, end):
     assert common_end(seen, number, (Fork(10, 7), Fork(20, 8))) == end
 
 
-def test_a_cursor_before_every_fork_has_the_text_of_the_released_versions():
-    assert write_cursor({TRACK: 11}, {TRACK: (Fork(10, 7),)}) == write_cursor({TRACK: 11}) == "lAEBAws"
+def test_a_cursor_before_every_fork_is_one_of_version_1_to_the_released_versions():
+    unnamed, in_origin = write_cursor({TRACK: 11}), write_cursor({TRACK: 11}, {TRACK: (Fork(10, 7),)})
+    assert unnamed == "lAEBAws"
+    assert msgpack.unpackb(base64.urlsafe_b64decode(in_origin + "==")) == [1, 1, 3, 11]
+    assert (names_history(unnamed), names_history(in_origin)) == (False, True)
     text = write_cursor({TRACK: 12}, {TRACK: (Fork(10, 7),)})
     assert read_cursor_and_lineages(text, [TRACK]) == ({TRACK: 12}, {TRACK: (Fork(0, 7),)})
+
+
+def test_the_cursor_of_a_new_cluster_names_its_history_once():
+    cursor = {Track("partition", partition): 1 + partition for partition in range(1024)}
+    lineages = dict.fromkeys(list(cursor)[1:], (Fork(0, HISTORY_MAX, FOUNDED),))
+    text = write_cursor(cursor, lineages)
+    assert len(text) <= len(write_cursor(cursor)) + 8
+    assert read_cursor_and_lineages(text, list(cursor)) == (cursor, lineages)
+
+
+def test_an_uncommitted_founding_does_not_make_the_entries_of_a_single_voter_unconfirmed():
+    log, storage = LogModel(0), MemoryStorage(partition_count=1)
+    entries = [
+        log.configuration("n1", term=0),
+        log.configuration("n1", term=1),
+        log.events(("s", 1), term=1),
+    ]
+    storage.write([PartitionWrite(0, HardState(1, "n1", 1), None, entries)])
+    storage.write([forced(storage.load(0), ["n1"], "test", history=77, cause=CONTINUED)])
+    assert forks_in(storage.load(0).configurations) == (Fork(3, 77, CONTINUED),)
 
 
 def test_every_history_fits_into_a_token():

@@ -149,28 +149,26 @@ async def test_a_transient_error_only_pauses_the_subscription(error: AllsourceEr
         assert events.trouble is None
 
 
-async def test_a_cursor_ahead_of_the_store_is_reported_as_trouble() -> None:
-    """The store was recreated but the cursor was kept, so the first events would be skipped."""
-    log = Log()
-    log.append(0, 9)
-    async with Subscription(log, Selection()) as events:
-        await take(events, 9)
-        cursor = events.cursor
-    log = Log()
-    log.append(0, 3)
+async def test_a_cursor_ahead_of_the_store_is_rejected_but_not_one_ahead_of_a_replica() -> None:
+    class Lagging(Log):
+        lagging = 2
 
-    async def no_news(
-        track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
-    ) -> Span:
-        await asyncio.sleep(0.001)
-        return Span(first, first, len(log.events[0]), [])
+        async def follow(self, track, first, selection, limit, *, waits, history):
+            if self.lagging:
+                self.lagging -= 1
+                return Span(first, first, 3, [])
+            return await super().follow(track, first, selection, limit, waits=waits, history=history)
 
-    log.follow = no_news  # type: ignore[method-assign]
+    cursor = write_cursor({Track("partition", 0): 10}, {})
+    log, older = Lagging(), Lagging()
+    log.append(0, 10)
+    older.append(0, 8)
     async with Subscription(log, Selection(), after=cursor) as events:
-        await until(lambda: events.trouble is not None)
-        assert "ends at 3, but the cursor expects event 10" in str(events.trouble)
-        log.append(0, 6)
-        await until(lambda: events.trouble is None)
+        assert await take(events, 1) == [(0, 10)]
+    async with Subscription(older, Selection(), after=cursor) as events:
+        with pytest.raises(HistoryChanged) as refused:
+            await take(events, 1)
+    assert refused.value.details == {"partition": 0, "newest": 8, "cursor": None}
 
 
 async def test_a_subscription_reads_before_it_long_polls_even_after_a_pause() -> None:
