@@ -288,6 +288,12 @@ WRONG = {
     "consumer concurrency": Wrong(
         lambda c, v: c.consumer("g", concurrency=v), "concurrency", [0, -1, 10_001, True, 1.0, None]
     ),
+    "consumer total_concurrency": Wrong(
+        lambda c, v: c.consumer("g", total_concurrency=v), "total_concurrency", [0, -1, True, 1.0]
+    ),
+    "consumer prefetch_bytes": Wrong(
+        lambda c, v: c.consumer("g", prefetch_bytes=v), "prefetch_bytes", [0, "1MB", True, None]
+    ),
     "consumer batch": Wrong(lambda c, v: c.consumer("g", batch=v), "batch", [-1, 10_001, True, None]),
     "consumer batch beside concurrency": Wrong(
         lambda c, v: c.consumer("g", batch=5, concurrency=v), "one at a time", [2]
