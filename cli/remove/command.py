@@ -181,7 +181,8 @@ def _versions(step: Step) -> str:
 
 def _total(steps: Sequence[Step]) -> str:
     events = sum(len(step.versions) for step in steps)
-    return f"{counted(events, 'event')} of {counted(len(steps), 'stream')}"
+    bound = "at most " if any(step.is_upper_bound for step in steps) else ""
+    return f"{bound}{counted(events, 'event')} of {counted(len(steps), 'stream')}"
 
 
 def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: bool) -> None:

@@ -81,6 +81,8 @@ class Step:
     result: str = "planned"
     """`planned`, `done` or an error code."""
     error: AllsourceError | None = None
+    is_upper_bound: bool = False
+    """Whether `versions` may include deleted ones, because the user cannot read the stream."""
 
 
 async def plan(client: Client, selection: Selection, removal: Removal) -> list[Step]:
@@ -93,7 +95,9 @@ async def plan(client: Client, selection: Selection, removal: Removal) -> list[S
         version = await _version_if_allowed(client, stream, removal)
         if selection.stream is not None:
             _check_exact(stream, version, selection.expected, removal)
-        if (step := _step(stream, first_versions[stream], version, removal, selection)) is not None:
+        first = first_versions[stream]
+        if (step := _step(stream, first or 1, version, removal, selection)) is not None:
+            step.is_upper_bound = not first
             steps.append(step)
         progress.passed(1, (progress.events + 1) / len(first_versions))
 
@@ -167,7 +171,7 @@ async def _version_if_allowed(client: Client, stream: str, removal: Removal) -> 
 
 
 async def _first_versions(client: Client, selection: Selection, removal: Removal) -> dict[str, int]:
-    """The selected streams, each with its first version."""
+    """The selected streams, each with its first version, or 0 if that is unknown."""
     if selection.prefix is not None:
         infos = await client.list_streams(prefix=selection.prefix, limit=None)
         return {info.stream: info.first_version for info in infos}
@@ -178,7 +182,7 @@ async def _first_versions(client: Client, selection: Selection, removal: Removal
     try:
         return {stream: (await client.stream_info(stream)).first_version}
     except AccessDenied:  # the role `delete` alone is enough for one stream
-        return {stream: 1}
+        return {stream: 0}
     except (NotFound, StreamDeleted) as error:
         is_forever = isinstance(error, StreamDeleted)
         if removal.operation != "delete" or not (is_forever or error.details.get("deleted_at")):

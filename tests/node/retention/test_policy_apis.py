@@ -295,3 +295,12 @@ def test_the_command_lists_previews_and_resumes_suspended_policies(node, capsys,
                 lambda: asyncio.to_thread(lambda: client.stream_info("metrics-1").first_version == 4)
             )
         )
+
+
+def test_the_preview_of_a_deletion_says_when_it_cannot_count_exactly(node, capsys, monkeypatch):
+    with node.blocking_client() as client:
+        client.truncate("metrics-1", before=4)
+    for secret, count in ((node.secret, "2 events"), (token_of("metrics").text, "at most 5 events")):
+        monkeypatch.setenv(SECRET_VARIABLE, secret)
+        assert run(["delete", "metrics-1", "--dry-run", "--node", node.address]) == 0
+        assert capsys.readouterr().out.startswith(count)
