@@ -112,6 +112,18 @@ def test_saving_a_policy_does_not_undo_a_concurrent_change(
     assert policies(retaining) == [{**mine, "max_age": "60d"}, theirs]
 
 
+def test_suspended_policies_are_resumed_after_a_dry_run(page: Page, cluster: Nodes) -> None:
+    stored = {"policies": [{"prefix": "", "max_age": "1d"}], "suspended": True}
+    page.route("**/v1/retention", lambda route: route.fulfill(json=stored, headers={"etag": "*"}))
+    page.goto(cluster.url("/operations?tab=retention"))
+    page.get_by_role("button", name="Resume").click()
+    expect(page.get_by_role("dialog")).to_contain_text("deletes no events now")
+    with page.expect_response("**/v1/retention/resume") as resumed:
+        page.get_by_role("button", name="Save").click()
+    assert resumed.value.ok
+    expect(page.get_by_role("dialog")).to_be_hidden()
+
+
 def test_the_button_scavenges_every_node(page: Page, cluster: Nodes) -> None:
     page.goto(cluster.url("/operations?tab=scavenging"))
     page.get_by_role("button", name="Scavenge now").click()

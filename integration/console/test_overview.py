@@ -100,6 +100,16 @@ def test_markup_in_a_warning_stays_text_and_its_command_is_quoted(page, cluster)
     assert shlex.split(command) == ["allsource", "groups", "show", MARKUP]
 
 
+def test_the_warnings_about_retention_say_what_to_run(page, cluster):
+    status = cluster.call("GET", "/v1/cluster")[1]
+    status["retention_holds"] = [{"group": "billing", "prefix": "", "events": 3, "by_parked": 3}]
+    status["suspended_policies"] = []
+    page.route("**/v1/cluster", lambda route: route.fulfill(json=status))
+    page.goto(cluster.url("/"))
+    for command in ("allsource groups replay billing", "allsource retention resume"):
+        expect(page.get_by_role("region", name="Warnings")).to_contain_text(command)
+
+
 def made_up(count, changes=(), **fields):
     """The status of `count` nodes with as many partitions. `changes` has fields by node or partition."""
     ids, changes = [f"n{number + 1}" for number in range(count)], dict(changes)
