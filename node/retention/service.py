@@ -38,6 +38,7 @@ from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.forced import RESTORED
 from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.retention_plan import Expired, GroupPosition, Planner, policies_at
@@ -294,13 +295,11 @@ class Retention:
                 ]
             except Unavailable:
                 return False
+            moved = max((unstamped(mark.index)[0] for mark in marks), default=0)
             last, deadline = page.last_position, self._steady_us() + CATCH_UP_US
             while self._hosted.get(partition) is hosted[partition] and self._steady_us() < deadline:
                 index = self._storage.index_of_position(partition, last) if last else 0
-                commit = self._replicas.commit_index(partition)
-                if index is not None and all(
-                    one <= commit for one in (index, *(mark.index for mark in marks))
-                ):
+                if index is not None and max(index, moved) <= self._replicas.commit_index(partition):
                     return True
                 await asyncio.sleep(REST_S)
             return False

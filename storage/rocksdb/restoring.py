@@ -39,7 +39,7 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
-from allsource.storage.model.history import history_id
+from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
@@ -194,7 +194,9 @@ class Restore(ABC):
             state = target.load(partition)
             state.hard = state.hard._replace(commit=state.last_index)
             # All machines write the same entries, so the cluster's own history starts at its founding.
-            target.write([forced(state, voters, why, term=term, history=history_id(digest))])
+            target.write(
+                [forced(state, voters, why, term=term, history=history_id(digest), cause=CONTINUED)]
+            )
             _append(target, partition, iter(appends))
             if marks:
                 target.write([moving_marks(target.load(partition), tuple(marks.values()))])

@@ -23,7 +23,7 @@ from allsource.storage.model.deletions import state_at, truncation
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.model.forced import RESTORED
-from allsource.storage.model.history import Fork, history_id
+from allsource.storage.model.history import CONTINUED, Fork, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb import keys, restoring
@@ -124,7 +124,7 @@ def test_each_partition_gets_its_longest_committed_log(
                 "newer than any term that a checkpoint knows"
             )
             voters = tuple(sorted(f"{name}@1000000" for name in rows[partition]))
-            fork = Fork(end - 1, history_id(storage.get_meta(RESTORED)))
+            fork = Fork(end - 1, history_id(storage.get_meta(RESTORED)), CONTINUED)
             assert state.configurations[-1] == (end, Configuration(voters, fork=fork))
             said = storage.entries(partition, end, end, 0)[0].payload()
             assert b"restored from checkpoints of node 'n1' of cluster '%b'" % OLD.encode() in said

@@ -264,6 +264,10 @@ def test_status_and_metrics_name_parked_events_as_the_cause(node, capsys, monkey
     monkeypatch.setenv(SECRET_VARIABLE, node.secret)
     assert run(["status", "--node", node.address]) == 0
     assert "allsource groups replay billing" in capsys.readouterr().out
+    assert (
+        run(["retention", "set", "metrics-", "--max-count", "1", "--dry-run", "--node", node.address]) == 0
+    )
+    assert "parked events are the cause for 4" in capsys.readouterr().out
 
 
 def test_the_command_lists_previews_and_resumes_suspended_policies(node, capsys, monkeypatch):
