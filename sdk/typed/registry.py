@@ -11,7 +11,7 @@ import functools
 import json
 import sys
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, NamedTuple, TypeVar, cast
 from uuid import UUID
 
 import msgspec
@@ -20,6 +20,7 @@ from allsource.storage.model.arguments import is_async, shown, whole_number
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON, Event, NewEvent, check_event_type
 from allsource.storage.model.json_text import json_of
+from allsource.storage.model.notices import Notice
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
 from allsource.typed.errors import ErasedEvent, UnreadableEvent
 from allsource.typed.upcasting import Schema, Step, UpcastChain, Upcaster, plan
@@ -194,7 +195,8 @@ class EventTypes(Generic[V]):
         return NewEvent(type_, encoded(codec, value), packed, codec.encoding, raw_id)
 
     def to_value(self, event: Event | NewEvent) -> V:
-        """Decode an event, upcasting it to the current version. Raises `UnreadableEvent`."""
+        """Decode an event, upcasting it to the current version. The value of a deletion record, which only
+        a reader that asks for notices gets, is its `Notice`. Raises `UnreadableEvent`."""
         self.close()
         if not event.data and isinstance(event, Event) and event.erased:
             if self._erased is None:
@@ -204,6 +206,8 @@ class EventTypes(Generic[V]):
         known = self._registered.get(event.type)
         if known is not None and known.schema == schema:
             data = event.data
+        elif isinstance(event, Event) and (notice := Notice.of(event)) is not None:
+            return cast("V", notice)
         else:
             schema, data = self._upcast(event, schema)
         codec = self._codecs[schema.type]
@@ -232,7 +236,7 @@ class EventTypes(Generic[V]):
             async def bill(order: Recorded[OrderPaid], context: Context) -> None: ...
 
         With `batch` it takes a list of them. For a blocking client it is a plain function. An event that
-        cannot be decoded counts as a failure of the handler.
+        cannot be decoded counts as a failure of the handler. With `notices`, a value can be a `Notice`.
         """
 
         def values_of(given: Event | list[Event]) -> Any:

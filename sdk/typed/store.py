@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from typing import Any, Generic, TypeAlias, TypeVar, overload
+from typing import Any, Generic, Literal, TypeAlias, TypeVar, overload
 
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
@@ -12,6 +12,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.notices import Notice
 from allsource.storage.subscriptions.subscription import OnDeleted, Start
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.following import TypedSubscription
@@ -142,6 +143,7 @@ class Typed(Generic[V]):
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
+        notices: Literal[False] = False,
     ) -> TypedSubscription[C]: ...
 
     @overload
@@ -155,7 +157,20 @@ class Typed(Generic[V]):
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
+        notices: Literal[False] = False,
     ) -> TypedSubscription[V]: ...
+
+    @overload
+    def subscribe(
+        self,
+        *classes: type[V],
+        partition: int | None = None,
+        prefix: str | None = None,
+        after: str = "",
+        start: Start = "beginning",
+        on_deleted: OnDeleted = "skip",
+        notices: bool,
+    ) -> TypedSubscription[V | Notice]: ...
 
     def subscribe(
         self,
@@ -167,9 +182,10 @@ class Typed(Generic[V]):
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
+        notices: bool = False,
     ) -> TypedSubscription[Any]:
         """Subscribe to the events of these classes (by default all registered ones). The other arguments
-        are as in the store's `subscribe`."""
+        are as in the store's `subscribe`. With `notices`, a value can be a `Notice`."""
         base = self.base.subscribe(
             stream=stream,
             tag=tag,
@@ -179,5 +195,6 @@ class Typed(Generic[V]):
             after=after,
             start=start,
             on_deleted=on_deleted,
+            notices=notices,
         )
         return TypedSubscription(base, self.types)

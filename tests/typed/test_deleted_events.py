@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.client import EventsDeleted, InvalidRequest, NotFound, StreamDeleted, WrongExpectedVersion
+from allsource.client import (
+    EventsDeleted,
+    InvalidRequest,
+    NotFound,
+    Notice,
+    StreamDeleted,
+    WrongExpectedVersion,
+)
 from allsource.typed import ErasedEvent, Loaded, Snapshots, Typed, bases
 from tests.typed.orders import OrderPaid, order_types
 from tests.typed.test_snapshots import Sum, counting
@@ -139,3 +146,20 @@ async def test_a_subscription_reports_deleted_events(orders):
     async with orders.subscribe(stream="s", on_deleted="raise") as subscription:
         with pytest.raises(EventsDeleted):
             await anext(aiter(subscription))
+
+
+async def test_a_subscription_yields_notices_as_values(orders, tolerant):
+    await orders.base.truncate("s", 3)
+    await orders.base.erase("s", [3])
+    values = []
+    async with tolerant.subscribe(OrderPaid, prefix="s", notices=True) as subscription:
+        async for batch in subscription.batches():
+            values += [recorded.value for recorded in batch.events]
+            if batch.caught_up:
+                break
+    assert values == [
+        OrderPaid(0),
+        OrderPaid(8),
+        Notice("truncate", "s", 3, (), forever=False),
+        Notice("erase", "s", 3, (range(3, 4),), forever=False),
+    ]

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.client import Backoff, Context, InvalidRequest, NewEvent
+from allsource.client import Backoff, Context, InvalidRequest, NewEvent, Notice
 from allsource.testing.node import MemoryNode
 from allsource.typed import Recorded, Typed
 from tests.typed.orders import OrderPaid, OrderPlaced, order_types
@@ -79,3 +79,23 @@ async def test_a_batch_handler_takes_lists_of_values(allsource_node: MemoryNode)
         (parked,) = await client.group("billing").parked()
     assert handled == [OrderPaid(0), OrderPaid(1), OrderPaid(2)]
     assert (parked.stream, "not a valid OrderPaid" in parked.error) == ("{t}b", True)
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 10}])
+def test_a_handler_takes_notices(allsource_node: MemoryNode, options: dict[str, Any]) -> None:
+    types = order_types()
+    handled: list[Any] = []
+    with allsource_node.blocking_client(timeout_s=60) as client:
+
+        @client.consumer(
+            "purging", types=types.event_types(), notices=True, retry=Backoff(attempts=1), **options
+        )
+        @types.handler
+        def purge(given: Any, context: Context) -> None:
+            handled.extend(one.value for one in (given if options else [given]))
+            purge.stop()
+
+        client.append("order-1", types.to_event(OrderPaid(5)))
+        client.delete("order-1")
+        purge.run()
+    assert handled == [Notice("delete", "order-1", 2, (), forever=False)]
