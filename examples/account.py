@@ -49,9 +49,14 @@ async def load(client: Client, name: str) -> Account:
     account = Account()
     try:
         async for event in client.stream(name):
+            if event.erased or event.version != account.version + 1:
+                raise Refused(f"events of {name} were removed, so its balance is unknown")
             account.apply(event)
-    except NotFound:
-        pass  # an account without events
+        if not account.version:
+            raise Refused(f"all events of {name} were truncated, so its balance is unknown")
+    except NotFound as missing:  # an account without events
+        if "deleted_at" in missing.details:
+            raise Refused(f"{name} was deleted") from None
     return account
 
 

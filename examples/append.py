@@ -18,9 +18,10 @@ async def reserved(client: Client, show: str) -> tuple[dict[str, str], int]:
     """The guest in each reserved seat, and the stream's version (0 if the stream does not exist yet)."""
     seats, version = {}, 0
     try:
+        version = (await client.stream_info(show)).current_version  # also if all events are truncated
         async for event in client.stream(show):
-            seats[event.json()["seat"]] = event.json()["guest"]
-            version = event.version
+            if not event.erased:  # removing a reservation frees its seat
+                seats[event.json()["seat"]] = event.json()["guest"]
     except NotFound:
         pass
     return seats, version

@@ -87,7 +87,8 @@ async def order(request: web.Request) -> web.Response:
 def message(batch: Batch) -> bytes:
     """Encode a batch as one message, which the browser receives atomically with its id. A message without
     events only advances the id and keeps the connection alive through proxies."""
-    data = f"data: {json.dumps([event.json() for event in batch.events])}\n" if batch.events else ""
+    orders = [event.json() for event in batch.events if not event.erased]
+    data = f"data: {json.dumps(orders)}\n" if orders else ""
     return f"id: {batch.cursor}\n{data}\n".encode()
 
 

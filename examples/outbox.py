@@ -28,6 +28,8 @@ def outbox(client: Client, http: aiohttp.ClientSession, prefix: str) -> Consumer
         "outbox", prefix=prefix, types=["OrderPaid"], concurrency=8, retry=Backoff(attempts=100)
     )
     async def send(event: Event, context: Context) -> None:
+        if event.erased:  # it has no address any more
+            return
         key = {"Idempotency-Key": str(event.uuid)}
         async with http.post("/parcels", json=event.json(), headers=key) as answer:
             answer.raise_for_status()  # after any exception, the event is sent again

@@ -16,7 +16,7 @@ import tempfile
 import uuid
 from pathlib import Path
 
-from allsource import Client, Consumer, Context, Event, NewEvent, SqliteTable
+from allsource import Client, Consumer, Context, Event, NewEvent, Notice, SqliteTable
 
 IS_WORKER = sys.argv[1:2] == ["--worker"]
 NODES = sys.argv[3 if IS_WORKER else 1 :] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
@@ -34,10 +34,18 @@ def projection(client: Client, database: sqlite3.Connection, prefix: str) -> Con
     """The consumer that maintains the `accounts` table."""
     table = SqliteTable(database)
 
-    @client.consumer("accounts", prefix=prefix, types=["Deposited", "Withdrawn"], table=table, batch=500)
+    @client.consumer(
+        "accounts", prefix=prefix, types=["Deposited", "Withdrawn"], table=table, batch=500, notices=True
+    )
     async def project(events: list[Event], context: Context) -> None:
         with database:  # one transaction updates the balances and the position
             for event in events:
+                if notice := Notice.of(event):
+                    if notice.operation == "delete":
+                        database.execute("DELETE FROM accounts WHERE id = ?", [notice.stream])
+                    continue
+                if event.erased:  # it has no amount any more
+                    continue
                 change = event.json()["cents"] * (1 if event.type == "Deposited" else -1)
                 database.execute(
                     "INSERT INTO accounts VALUES (?, ?)"

@@ -33,7 +33,8 @@ async def main() -> None:
         @client.consumer(bank, prefix=bank, types=["Deposited"], table=table)
         async def project(event: Event, context: Context) -> None:
             async with pool.acquire() as connection, connection.transaction():
-                await connection.execute(COUNT, event.stream, event.json()["cents"])
+                if not event.erased:  # an erased event has no amount
+                    await connection.execute(COUNT, event.stream, event.json()["cents"])
                 await table.advance(
                     connection, context
                 )  # in the same transaction: counted once, or not at all
