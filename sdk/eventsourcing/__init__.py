@@ -10,6 +10,8 @@ recorders     the library's four recorders; async_recorders has them for asyncio
 subscription  subscriptions to an application's sequence
 context       the recorders' operations, which run in the repository's event loop
 sequences     maps a context's events to streams, versions and tag numbers
+notification_ids  maps tag numbers to ids that a restore never reuses
+caching       checks the library's cached aggregates for removals
 removed       reports deleted and erased events to the readers of a sequence
 mapping       converts between the library's stored events and ours
 retrying      retries appends whose outcome is unknown
@@ -32,6 +34,7 @@ from allsource.eventsourcing.async_recorders import (
     AsyncAllsourceProcessRecorder,
     AsyncAllsourceTrackingRecorder,
 )
+from allsource.eventsourcing.errors import StaleAggregateError
 from allsource.eventsourcing.factory import AllsourceFactory
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,
@@ -50,4 +53,5 @@ __all__ = [
     "AsyncAllsourceApplicationRecorder",
     "AsyncAllsourceProcessRecorder",
     "AsyncAllsourceTrackingRecorder",
+    "StaleAggregateError",
 ]

@@ -6,6 +6,7 @@ The recorders only pass calls to that loop, from another thread or another event
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from uuid import UUID
 
@@ -16,7 +17,8 @@ from allsource.eventsourcing.mapping import notification, stored_event
 from allsource.eventsourcing.removed import deliverable
 from allsource.eventsourcing.retrying import append_idempotently
 from allsource.eventsourcing.sequences import Range, Sequences
-from allsource.storage.model.answers import Removals, removals_of
+from allsource.storage.embedded.stream_repository import feed_of
+from allsource.storage.model.answers import Removals
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AccessDenied, NotFound, StreamDeleted
 from allsource.storage.model.events import Event
@@ -48,11 +50,26 @@ class Context:
         tracking: Tracking | None = None,
     ) -> list[int]:
         """Record events and a tracking record atomically, and return the notification ids."""
+        if self._originals is not None:
+            return await self._insert_snapshots(events, self._originals, stored_events)
         if stored_events:
             marks = () if tracking is None else (self._mark(tracking),)
             return await self.sequences.insert(events, stored_events, marks)
         if tracking is not None:
             await self.insert_tracking(events, tracking)
+        return []
+
+    async def _insert_snapshots(
+        self, events: EventStreamRepository, originals: Sequences, snapshots: Sequence[StoredEvent]
+    ) -> list[int]:
+        """Record the snapshots that `select_events` would not withhold. Those of an aggregate that was
+        created again would conflict with its predecessor's, after its events are saved."""
+        usable = [
+            one for one in snapshots if await originals.removals(events, one.originator_id) == Removals()
+        ]
+        with suppress(StreamDeleted):  # only the snapshots were deleted forever
+            if usable:
+                await self.sequences.insert(events, usable)
         return []
 
     async def select_events(
@@ -64,7 +81,7 @@ class Context:
         if (
             found
             and self._originals
-            and await _has_removals(events, f"{self._originals.prefix}{originator_id}")
+            and await self._originals.removals(events, originator_id) != Removals()
         ):
             return []
         return [stored_event(event, self.sequences.prefix) for event in found]
@@ -78,13 +95,32 @@ class Context:
         topics: Sequence[str],
         inclusive_of_start: bool,
     ) -> list[Notification]:
-        """A page of the sequence. Removed events do not shorten it, because a short page marks the end."""
-        first = 1 if start is None else max(1, start + (not inclusive_of_start))
+        """A page of the sequence. Raises `HistoryChanged` if it would continue after an event that this
+        store does not have."""
+        ids = await self.sequences.notification_ids(events)
+        tracking_id = max(0, (start or 0) - inclusive_of_start)
+        after = ids.tracked_number(tracking_id)
+        last = None if stop is None else ids.last_number(stop)
+        found = await self._page(events, after + 1, limit, last, tuple(topics))
+        is_follower = after and not inclusive_of_start  # other callers may ask for a page past the end
+        if is_follower and not found and after > await feed_of(events).newest(self.sequences.track(events)):
+            raise ids.rejection(tracking_id, "does not exist: this is another store, or an older copy")
+        return [notification(event, self.sequences.prefix, ids) for event in found]
+
+    async def _page(
+        self,
+        events: EventStreamRepository,
+        first: int,
+        limit: int,
+        stop: int | None,
+        wanted: tuple[str, ...],
+    ) -> list[Event]:
+        """A page by tag numbers. Removed events do not shorten it, because a short page marks the end."""
         if stop is not None:
             limit = min(limit, stop + 1 - first)
         if limit < 1:
             return []
-        tag, wanted = self.sequences.tag, tuple(topics)
+        tag = self.sequences.tag
         # Only an unfiltered read shows which numbers are deleted.
         types = wanted if wanted and not await self._may_have_deletions(events) else None
         found: list[Event] = []
@@ -107,7 +143,7 @@ class Context:
             if is_last:
                 break
             size = max(size, min(2 * size, _PAGE))
-        return [notification(event, self.sequences.prefix) for event in found]
+        return found
 
     async def _may_have_deletions(self, events: EventStreamRepository) -> bool:
         try:
@@ -121,13 +157,14 @@ class Context:
         return True
 
     async def max_notification_id(self, events: EventStreamRepository) -> int | None:
-        """The number of the newest event that a follower can reach; None if there is none."""
+        """The id of the newest event that a follower can reach; None if there is none."""
+        ids = await self.sequences.notification_ids(events)
         start, limit = None, 1
         while start != 0 and (
             page := await events.read_tag(self.sequences.tag, from_number=start, limit=limit, backward=True)
         ):
             if newest := next((event for event in page if not event.erased), None):
-                return newest.tag_number
+                return ids.id_of(newest.tag_number)
             start, limit = page[-1].tag_number - 1, _PAGE
         return None
 
@@ -148,12 +185,3 @@ class Context:
 
     def _name(self, source: str) -> str:
         return f"{self.sequences.prefix}{source}"
-
-
-async def _has_removals(events: EventStreamRepository, stream: str) -> bool:
-    try:
-        return removals_of(await events.stream_info(stream)) != Removals()
-    except NotFound as missing:
-        return "deleted_at" in missing.details
-    except StreamDeleted:
-        return True

@@ -1,4 +1,4 @@
-"""Translates allsource's errors to the library's."""
+"""Translates allsource's errors to the library's, and adds one that the library lacks."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ from allsource.storage.model.errors import (
 )
 
 _CONFLICTS = (EventIdConflict, MarkRefused, WrongExpectedTag, WrongExpectedVersion)
+
+
+class StaleAggregateError(ProgrammingError):
+    """The library has cached an aggregate, and events of that aggregate were removed afterwards."""
 
 
 def translated(error: AllsourceError) -> Exception:

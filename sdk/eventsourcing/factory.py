@@ -14,6 +14,7 @@ from eventsourcing.persistence import (
 from eventsourcing.utils import Environment, resolve_topic
 
 from allsource.eventsourcing.async_recorders import AsyncAllsourceRecorder
+from allsource.eventsourcing.caching import CacheCheck
 from allsource.eventsourcing.context import EVENTS, SNAPSHOTS
 from allsource.eventsourcing.library import InfrastructureFactoryError
 from allsource.eventsourcing.recorders import (
@@ -31,6 +32,7 @@ from allsource.storage.repository import open_repository
 
 UNNAMED = "eventsourcing"
 """The context of a factory whose environment has no name."""
+_CACHE_SIZE = "AGGREGATE_CACHE_MAXSIZE"
 
 _Recorder = TypeVar("_Recorder", bound=AllsourceRecorder)
 _AsyncRecorder = TypeVar("_AsyncRecorder", bound=AsyncAllsourceRecorder)
@@ -89,6 +91,13 @@ class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):
     def process_recorder(self) -> ProcessRecorder:
         """``PROCESS_RECORDER_TOPIC`` names another class."""
         return self._made(AllsourceProcessRecorder, self.PROCESS_RECORDER_TOPIC)
+
+    def event_store(self, *arguments: Any, **named: Any) -> Any:
+        """The library's event store, with a `CacheCheck` if the application caches aggregates."""
+        store: Any = super().event_store(*arguments, **named)
+        if self.env.get(_CACHE_SIZE) and isinstance(store.recorder, AllsourceApplicationRecorder):
+            store.get = CacheCheck(store.get, store.recorder)
+        return store
 
     def async_recorder(self, kind: type[_AsyncRecorder], purpose: str = EVENTS) -> _AsyncRecorder:
         """A recorder for asyncio, of one of the classes in `async_recorders` or of your own."""

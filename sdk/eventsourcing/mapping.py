@@ -21,6 +21,7 @@ import msgspec
 from eventsourcing.persistence import Notification, StoredEvent
 
 from allsource.eventsourcing.library import HAS_METADATA, NO_UUID
+from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
 from allsource.storage.model.json_text import json_of
@@ -79,9 +80,9 @@ def stored_event(event: Event, prefix: str) -> StoredEvent:
     return _stored(StoredEvent, event, prefix)
 
 
-def notification(event: Event, prefix: str) -> Notification:
+def notification(event: Event, prefix: str, ids: NotificationIds) -> Notification:
     """The same, with its notification id."""
-    return _stored(Notification, event, prefix, id=event.tag_number)
+    return _stored(Notification, event, prefix, id=ids.id_of(event.tag_number))
 
 
 def _stored(cls: type[_Stored], event: Event, prefix: str, **more: Any) -> _Stored:

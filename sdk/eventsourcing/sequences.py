@@ -18,6 +18,7 @@ events raises `EventsDeleted`.
 from __future__ import annotations
 
 import heapq
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -28,20 +29,32 @@ from eventsourcing.persistence import StoredEvent
 
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import behind, new_event, versions_of
+from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.eventsourcing.retrying import append_idempotently
-from allsource.storage.model.answers import StreamAppend, removals_of
+from allsource.storage.embedded.stream_repository import feed_of
+from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventsDeleted, NotFound, StreamDeleted, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    AllsourceError,
+    EventsDeleted,
+    NotFound,
+    StreamDeleted,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.subscriptions import Track
 from allsource.storage.repository import EventStreamRepository
 
 HEADS_MAX = 4096
 """The number of cached stream heads, in each of two generations."""
 _PAGE = 100
 """The size of the first page of a backward read without a limit."""
+
+_log = logging.getLogger("allsource.eventsourcing")
 
 
 class Head(NamedTuple):
@@ -82,17 +95,35 @@ class Sequences:
         self.prefix = f"{{{tag}}}/"
         self._may_come_late = may_come_late
         self._heads: Recent[str, Head] = Recent(HEADS_MAX)
+        self._ids = NotificationIds(tag)
+        self._appended_in: int | None = None
+        """The history of the last append for which `_ids` was read."""
 
     def partition(self, events: EventStreamRepository) -> int:
         """The partition of the context's tag."""
         return partition_of_tag(self.tag, events.partition_count)
+
+    def track(self, events: EventStreamRepository) -> Track:
+        """The context's sequence."""
+        return Track("tag", self.partition(events), self.tag)
+
+    async def notification_ids(self, events: EventStreamRepository) -> NotificationIds:
+        """The ids of the context's sequence, in the store's current history."""
+        lineage = await feed_of(events).lineage(self.track(events), self._ids.lineage)
+        if lineage != self._ids.lineage:
+            self._ids = NotificationIds(self.tag, lineage)
+        return self._ids
+
+    async def removals(self, events: EventStreamRepository, originator_id: object) -> Removals | None:
+        """What was removed from an originator's events; None if its stream is deleted."""
+        return await _removals(events, f"{self.prefix}{originator_id}")
 
     # -- recording
 
     async def insert(
         self, events: EventStreamRepository, stored: Sequence[StoredEvent], marks: Sequence[Mark] = ()
     ) -> list[int]:
-        """Record at least one event and move marks, atomically. Returns the events' tag numbers.
+        """Record at least one event and move marks, atomically. Returns the events' notification ids.
 
         Raises `IntegrityError` for a version that exists, and the errors of `events.append`.
         """
@@ -116,7 +147,19 @@ class Sequences:
                 continue
             for stream, _, version in result.streams:
                 self._heads.put(stream, heads[stream]._replace(version=version))
-            return list(range(result.tag_number - len(new) + 1, result.tag_number + 1))
+            return await self._ids_of(events, result, len(new))
+
+    async def _ids_of(self, events: EventStreamRepository, result: AppendResult, count: int) -> list[int]:
+        """The ids of an append's events. It has committed, so this raises no error."""
+        _, history = unstamped(result.index)
+        if history != self._appended_in:
+            try:
+                await self.notification_ids(events)
+            except AllsourceError as error:
+                _log.warning("events of %s are recorded, but their ids are unknown: %s", self.tag, error)
+                return []
+            self._appended_in = history
+        return [self._ids.id_of(result.tag_number - later) for later in reversed(range(count))]
 
     async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> Head:
         """The head of these events' stream: read if `read` is set, otherwise cached or guessed (an event of
@@ -136,7 +179,7 @@ class Sequences:
             return Head((await events.stream_info(first.stream)).current_version, -1)
         except NotFound as missing:
             if "deleted_at" in missing.details and first.version > 1 and not self._may_come_late:
-                raise IntegrityError(f"{first.stream!r} was deleted after it was loaded") from None
+                raise _deleted_since(first.stream) from None
             return _NO_EVENTS
 
     async def _arranged(
@@ -153,6 +196,10 @@ class Sequences:
                         f"version {version} of {stream!r} is taken; it is at {before.highest}"
                     )
                 event = behind(event, before.highest)
+            elif version > max(before.highest + 1, 1) and before.version and not self._may_come_late:
+                removals = await _removals(events, stream)  # the library allows gaps, but makes none
+                if removals is None or removals.first_version > 1:
+                    raise _deleted_since(stream)
             heads[stream] = Head(before.version + 1, max(version, before.highest))
             placed.append((stream, "any" if stream in checked else before.version, event))
             checked.add(stream)
@@ -244,6 +291,19 @@ async def _check_beginning(
     with suppress(NotFound):
         if removals_of(await events.stream_info(stream)).is_truncated:
             raise _incomplete(stream, "deleted")
+
+
+async def _removals(events: EventStreamRepository, stream: str) -> Removals | None:
+    try:
+        return removals_of(await events.stream_info(stream))
+    except NotFound as missing:
+        return None if "deleted_at" in missing.details else Removals()
+    except StreamDeleted:
+        return None
+
+
+def _deleted_since(stream: str) -> IntegrityError:
+    return IntegrityError(f"{stream!r} was deleted after it was loaded")
 
 
 def _incomplete(stream: str, how: str) -> EventsDeleted:

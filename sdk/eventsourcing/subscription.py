@@ -11,12 +11,19 @@ from typing import Self
 from eventsourcing.persistence import ApplicationRecorder, Notification, Subscription
 
 from allsource.eventsourcing.mapping import notification
+from allsource.eventsourcing.notification_ids import NotificationIds
 from allsource.eventsourcing.removed import deliverable
 from allsource.eventsourcing.sequences import Sequences
 from allsource.eventsourcing.sharing import Lease
-from allsource.storage.model.subscriptions import Selection, write_cursor
+from allsource.storage.embedded.stream_repository import feed_of
+from allsource.storage.model.errors import Unavailable
+from allsource.storage.model.history import current_history
+from allsource.storage.model.subscriptions import write_cursor
 from allsource.storage.repository import EventStreamRepository
 from allsource.storage.subscriptions.subscription import Subscription as Following
+
+RETRY_S = 0.2
+"""The delay before the lineage of an unavailable store is requested again."""
 
 
 class Tail:
@@ -31,7 +38,8 @@ class Tail:
         """Reversed: the next notification is the last item."""
         self.is_stopped = False
         self._sequences = sequences
-        self._after = after or 0
+        self._after = max(0, after or 0)
+        self._ids = NotificationIds(sequences.tag)
         self._topics = tuple(topics)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._following: Following | None = None
@@ -62,15 +70,30 @@ class Tail:
                 self.ready = coming.result()
 
     async def _next(self, events: EventStreamRepository) -> list[Notification]:
+        sequences = self._sequences
         if self._following is None:
-            (track,) = Selection(tag=self._sequences.tag).tracks(events.partition_count)
-            after = write_cursor({track: self._after + 1})
-            following = events.subscribe(tag=self._sequences.tag, types=self._topics, after=after)
-            following.trusts_cursor = True  # the library keeps a notification id, which has no history
+            track = sequences.track(events)
+            self._ids = await self._current_ids(events)
+            first = self._ids.tracked_number(self._after) + 1
+            after = write_cursor({track: first}, {track: self._ids.lineage})
+            following = events.subscribe(tag=sequences.tag, types=self._topics, after=after)
             self._following = await following.__aenter__()
-        _, span = await self._following.next_span()
-        found = deliverable(self._sequences.tag, span.first, span.next - 1, span.events, span.deleted)
-        return [notification(event, self._sequences.prefix) for event in reversed(found)]
+        track, span = await self._following.next_span()
+        self._following.passed(track, span.next)
+        if self._following.history_of(track) != current_history(self._ids.lineage):
+            self._ids = await self._current_ids(events)
+        found = deliverable(sequences.tag, span.first, span.next - 1, span.events, span.deleted)
+        return [notification(event, sequences.prefix, self._ids) for event in reversed(found)]
+
+    async def _current_ids(self, events: EventStreamRepository) -> NotificationIds:
+        """Like the subscription itself, this waits for an unavailable store."""
+        while True:
+            try:
+                return await self._sequences.notification_ids(events)
+            except Unavailable:
+                if feed_of(events).is_closed:
+                    raise
+            await asyncio.sleep(RETRY_S)
 
     def _end(self) -> None:
         if self._ending is None:

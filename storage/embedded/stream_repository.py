@@ -665,6 +665,11 @@ class EventStreamRepository(ABC):
     async def _partition_stats(self, partition: int) -> PartitionStats: ...
 
 
+def feed_of(events: EventStreamRepository) -> Feed:
+    """The source of a repository's subscriptions, for the packages that build on repositories."""
+    return events._feed("")
+
+
 def _parts(arguments: Sequence[Any], expected_version: Expectation | None) -> Sequence[Any]:
     """Convert either form of `append`'s arguments to one `StreamAppend` for each stream."""
     given = [*arguments] if expected_version is None else [*arguments, expected_version]

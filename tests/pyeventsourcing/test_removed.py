@@ -115,3 +115,22 @@ async def test_a_snapshot_brings_nothing_back(events, bank, remove):
     assert await versions(snapshots, events, desc=True, most=1) == [6]
     await getattr(events, remove)(A)
     assert await versions(snapshots, events, desc=True, most=1) == []
+
+
+async def test_an_aggregate_from_before_a_deletion_is_not_saved_onto_its_successor(events, bank):
+    await events.delete(A)
+    await Context("Bank").insert_events(events, [stored("a", 1)])
+    with pytest.raises(IntegrityError):
+        await bank.insert_events(events, [stored("a", 7)])
+    assert await versions(bank, events) == [1]
+
+
+async def test_the_snapshot_of_a_successor_does_not_fail_its_save(events, bank):
+    snapshots = Context("Bank", SNAPSHOTS)
+    await snapshots.insert_events(events, [stored("a", 2), stored("b", 1)])
+    await events.delete(A)
+    await events.delete("{Bank/snapshots}/b", forever=True)
+    await bank.insert_events(events, [stored("a", 1), stored("a", 2)])
+    for snapshot in (stored("a", 2), stored("b", 2)):
+        await snapshots.insert_events(events, [snapshot])
+    assert len(await events.read_tag("Bank/snapshots")) == 1

@@ -12,7 +12,15 @@ import pytest
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NEXT = ROOT / ".venv" / "eventsourcing-10"
-MODULES = ("library_recorders", "async_recorders", "library_applications", "mapping", "factory", "page")
+MODULES = (
+    "library_recorders",
+    "async_recorders",
+    "library_applications",
+    "mapping",
+    "factory",
+    "page",
+    "caching",
+)
 
 
 @pytest.mark.skipif(

@@ -1,0 +1,77 @@
+"""Notification ids that a restore or a forced recovery never reuses.
+
+A follower stores its position as a plain integer, so the id itself must name its history. An id is the
+event's tag number until the first restore. After each restore, ids continue in a higher range::
+
+    id = restores * 10**16 + history % 10**5 * 10**11 + tag number
+
+The library only requires that ids ascend. A tracking id is valid if its range is one of this store's, and
+reaches its number. A new store starts at 1, as the library expects, so its founding has no range. Nor has a
+fork that commit 74fe1e89 wrote, because followers already track the plain numbers after it.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import HistoryChanged
+from allsource.storage.model.history import CONTINUED, Lineage
+
+_NUMBERS = 10**11
+_HISTORIES = 10**5
+
+
+class _Range(NamedTuple):
+    """The tag numbers above `after` and up to `last` have the ids `base + number`."""
+
+    base: int
+    after: int
+    last: int
+
+
+class NotificationIds:
+    """Converts between the tag numbers and the notification ids of one application."""
+
+    def __init__(self, tag: str, lineage: Lineage = ()) -> None:
+        """`lineage`: the tag's."""
+        self.lineage = lineage
+        self._tag = tag
+        self._ranges = [_Range(0, 0, NUMBER_MAX)]
+        for fork in lineage:
+            if fork.cause == CONTINUED:
+                base = (len(self._ranges) * _HISTORIES + fork.history % _HISTORIES) * _NUMBERS
+                self._ranges = [one._replace(last=min(one.last, fork.after)) for one in self._ranges]
+                self._ranges.append(_Range(base, fork.after, NUMBER_MAX))
+
+    def id_of(self, number: int) -> int:
+        """The id of the event with this tag number."""
+        return number + next(one.base for one in reversed(self._ranges) if one.after < number)
+
+    def last_number(self, up_to_id: int) -> int:
+        """The highest tag number whose id is at most this one; 0 if there is none."""
+        reached = [one for one in self._ranges if one.base <= up_to_id]
+        return max((min(one.last, max(one.after, up_to_id - one.base)) for one in reached), default=0)
+
+    def tracked_number(self, tracking_id: int) -> int:
+        """The tag number after which a follower with this id continues. Raises `HistoryChanged` if the
+        follower has processed an event that this store does not have."""
+        number = tracking_id % _NUMBERS
+        found = next((one for one in self._ranges if one.base == tracking_id - number), None)
+        if found is None:
+            raise self.rejection(tracking_id, "belongs to another store, or to another restore of this one")
+        if number > found.last:
+            resumed = self.id_of(found.last + 1) - 1
+            raise self.rejection(
+                tracking_id,
+                "was lost in a restore or a forced recovery",
+                f"; or, to keep what the lost events caused, record the tracking id {resumed}",
+            )
+        return self.last_number(tracking_id)
+
+    def rejection(self, tracking_id: int, reason: str, alternative: str = "") -> HistoryChanged:
+        """The error for a tracking id that this store does not have."""
+        return HistoryChanged(
+            f"notification {tracking_id} of {self._tag} {reason}. Rebuild the follower or view from the"
+            f" beginning{alternative}"
+        )
