@@ -7,7 +7,7 @@
     │   ├── AccessDenied          the user lacks the required grant; ask an operator
     │   ├── InvalidRequest        the request breaks a documented rule; change it
     │   │   ├── TooLarge          the request exceeds a size limit
-    │   │   └── HistoryChanged    a cursor or token refers to events that a restore or recovery lost
+    │   │   └── HistoryChanged    a cursor or token is of another store, or of events that were lost
     │   ├── WrongExpectedVersion  another writer appended first; read and decide again
     │   ├── WrongExpectedTag      another writer appended under the tag first; read and decide again
     │   ├── MarkRefused           the mark is at or past the position, or has a higher generation
@@ -131,7 +131,7 @@ class TooLarge(InvalidRequest):
 
 
 class HistoryChanged(InvalidRequest):
-    """The cursor or consistency token refers to events that a restore or a forced recovery has lost."""
+    """The cursor or consistency token is of another store, or of events that a restore or recovery lost."""
 
     code = "history_changed"
 

@@ -183,8 +183,8 @@ class Subscription:
         self._cursor: Cursor = {}
         self._lineages: dict[Track, Lineage] = {}
         """The lineages of the tracks that have forks."""
-        self._knows_history = True
-        """False until the feed has responded, if the cursor names no history."""
+        self._unnamed: set[Track] = set()
+        """If the cursor names no history, the tracks for which the feed has not responded yet."""
         self.trusts_cursor = False
         """Set it before opening to accept the numbers in `after` in the current history, whichever it
         is."""
@@ -210,7 +210,7 @@ class Subscription:
         tracks = self._selection.tracks(self._partition_count)
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
-            self._knows_history = names_history(self._after)
+            self._unnamed = set() if names_history(self._after) else set(tracks)
         else:
             if self._start != "beginning":  # first, so that a concurrent fork is detected
                 found = await asyncio.gather(*[self._feed.lineage(track) for track in tracks])
@@ -256,7 +256,8 @@ class Subscription:
         """The position after the last delivered event or batch."""
         if not self._cursor:
             raise InvalidRequest("this subscription is not open: use it in `async with`")
-        return write_cursor(self._cursor, self._lineages if self._knows_history else None)
+        is_unnamed = len(self._unnamed) == len(self._cursor)
+        return write_cursor(self._cursor, None if is_unnamed else self._lineages)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
         while found := await self.next_unless_closed():
@@ -424,14 +425,14 @@ class Subscription:
                 # A replica that lags may list fewer forks than the subscription knows.
                 lineage = lineage_in(changed.details) if history == ORIGIN else ()
             else:
-                self._knows_history = True
+                self._unnamed.discard(track)
                 return span
             lineage = lineage or await self._feed.lineage(track)
             if current_history(lineage) == history:
                 raise Unavailable(f"a replica of {track} has not caught up with a restore or recovery yet")
-            if not self._knows_history:
-                self._knows_history = True
-                self._lineages = dict.fromkeys(self._cursor, founding_of(lineage))
+            if track in self._unnamed:  # the other tracks most likely have the same founding
+                self._lineages.update(dict.fromkeys(self._unnamed, founding_of(lineage)))
+                self._unnamed.remove(track)
             end = common_end(self._lineages.get(track, ()), first - 1, lineage)
             if end != first - 1 and not trusted:
                 raise _history_changed(track, first - 1, end)

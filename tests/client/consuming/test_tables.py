@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,9 @@ from allsource.client import (
     SqliteTable,
 )
 from allsource.client.consuming.claim import claim
+from allsource.client.consuming.tables import RetryingTable
 from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.history import Fork
 from allsource.testing.node import MemoryNode
 from tests.storage.postgres_server import PostgresServer
 from tests.waiting import until
@@ -312,3 +315,15 @@ async def test_two_members_that_read_different_positions_cannot_claim_one_genera
                 other.may_write.set()
                 with pytest.raises(MarkRefused):
                     await second
+
+
+async def test_a_role_that_may_not_add_the_lineage_column_needs_it_only_for_a_log_with_forks():
+    class Unalterable(SqliteTable):
+        async def set_lineage(self, group, partition, generation, lineage):
+            raise HandlerFailed("the table needs a new column")
+
+    with closing(sqlite3.connect(":memory:")) as connection:
+        table = Unalterable(connection)
+        assert await RetryingTable(table, Backoff(), asyncio.Event(), ()).claim("totals", 0, 1) is None
+        with pytest.raises(HandlerFailed):
+            await RetryingTable(table, Backoff(), asyncio.Event(), (Fork(4, 7),)).claim("totals", 0, 2)

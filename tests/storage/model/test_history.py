@@ -8,6 +8,7 @@ import msgpack
 import pytest
 
 from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.entry import GAP, Mark
 from allsource.storage.model.forced import forced
 from allsource.storage.model.history import (
     CONTINUED,
@@ -19,6 +20,7 @@ from allsource.storage.model.history import (
     unstamped,
 )
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
+from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.subscriptions import (
     Track,
     names_history,
@@ -83,6 +85,17 @@ def test_an_uncommitted_founding_does_not_make_the_entries_of_a_single_voter_unc
     storage.write([PartitionWrite(0, HardState(1, "n1", 1), None, entries)])
     storage.write([forced(storage.load(0), ["n1"], "test", history=77, cause=CONTINUED)])
     assert forks_in(storage.load(0).configurations) == (Fork(3, 77, CONTINUED),)
+
+
+def test_scavenging_merges_no_gaps_across_a_fork():
+    log, storage = LogModel(0), MemoryStorage(partition_count=1)
+    entries = [log.configuration("n1", "n2", "n3", term=0)]
+    entries += [log.events(marks=[Mark("m", position, 0)]) for position in range(1, 6)]
+    storage.write([PartitionWrite(0, HardState(1, "n1", 3), None, entries)])
+    storage.write([forced(storage.load(0), ["n1"], "test", history=77)])
+    list(Scavenge(storage, 0, 7, 0).steps())
+    gaps = [entry for entry in storage.entries(0, 1, 7, 1 << 20) if entry.kind == GAP]
+    assert [(gap.first_index, gap.index) for gap in gaps] == [(2, 3), (4, 5)]
 
 
 def test_every_history_fits_into_a_token():

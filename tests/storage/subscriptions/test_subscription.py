@@ -10,7 +10,7 @@ import pytest
 
 from allsource.storage.model.errors import AllsourceError, Corrupt, HistoryChanged, NoOwner, NotFound
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Fork
+from allsource.storage.model.history import FOUNDED, Fork, current_history
 from allsource.storage.model.subscriptions import Selection, Span, Track, write_cursor
 from allsource.storage.subscriptions import subscription as module
 from allsource.storage.subscriptions.subscription import Subscription
@@ -322,3 +322,26 @@ async def test_a_replica_that_has_not_reached_the_fork_does_not_reject_a_cursor(
     cursor = write_cursor({track: 4}, {track: await log.lineage(track)})
     async with Subscription(log, Selection(), after=cursor) as events:
         assert await take(events, 1) == [(0, 4)]
+
+
+async def test_a_cursor_without_a_history_is_valid_in_the_founding_of_each_partition():
+    """If founders run different versions, only some partitions start a history."""
+    lineages = [(Fork(0, 7, FOUNDED),), (), (Fork(0, 7, FOUNDED),)]
+
+    class Mixed(Log):
+        async def follow(self, track, first, selection, limit, *, waits, history):
+            if history != current_history(lineages[track.partition]):
+                raise HistoryChanged("another history")
+            return await super().follow(track, first, selection, limit, waits=waits, history=history)
+
+        async def lineage(self, track, known=()):
+            return lineages[track.partition]
+
+    log, tracks = Mixed(3), Selection().tracks(3)
+    for partition in range(3):
+        log.append(partition, 3)
+    async with Subscription(log, Selection(), after=write_cursor(dict.fromkeys(tracks, 3))) as events:
+        assert sorted(await take(events, 3)) == [(0, 3), (1, 3), (2, 3)]
+        assert events.cursor == write_cursor(
+            dict.fromkeys(tracks, 4), dict(zip(tracks, lineages, strict=True))
+        )
