@@ -10,7 +10,6 @@ from unittest import mock
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.log import RaftLog
 from allsource.node.requests.write.log_view import LogView
-from allsource.storage.model import scavenge
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionViews
 from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
@@ -21,7 +20,7 @@ from allsource.storage.reading.runs import RunsOfPage
 _written = LogView.written
 _view_at = DeletionViews.at
 _init = Scavenge.__init__
-_joined = scavenge._joined
+_joined = Scavenge._joined
 _add_entry = scans._add_entry
 _deleted_in = RunsOfPage._deleted_in
 _take_write = Group.take_write
@@ -61,10 +60,10 @@ def _forgets_the_last_part(self: Scavenge, part: Part) -> bool:
     return is_filler(part) or (part.first_version > 1 and part.last_version < first)
 
 
-def _joins_a_live_entry(earlier: Entry, later: Entry) -> Entry | None:
+def _joins_a_live_entry(self: Scavenge, earlier: Entry, later: Entry) -> Entry | None:
     if earlier.kind == GAP and later.kind == EVENTS and earlier.term == later.term:
         return make_gap(later, earlier.first_index, earlier.first_position)
-    return _joined(earlier, later)
+    return _joined(self, earlier, later)
 
 
 def _gaps_are_not_counted(page: RunsOfPage, entry: Entry, position: int) -> int:
@@ -110,7 +109,7 @@ DELETION_MUTANTS = {
     ),
     "deletion-gap-over-live": (
         "A gap extends over the live entry after it",
-        _patched(scavenge, "_joined", _joins_a_live_entry),
+        _patched(Scavenge, "_joined", _joins_a_live_entry),
     ),
     "deletion-silent-skip": (
         "A read passes over a gap without counting its events",
