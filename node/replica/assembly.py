@@ -363,6 +363,7 @@ def _build_requests(
         on_fault=faults.met,
         control=settings.partitions,
         tag_bytes_of=context.tag_bytes_of,
+        deduplication_window_us=settings.scavenge.deduplication_window_ms * 1000,
     )
     reads = Reads(
         driver,

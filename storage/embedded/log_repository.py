@@ -89,6 +89,7 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.subscriptions import Track
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
+from allsource.storage.reading.retries import was_deleted_by
 
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 _PAGE = 1000
@@ -175,7 +176,7 @@ class LogRepository(EventStreamRepository):
         storage = self._storage
         self._end(partition)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
-        match decide(request, checked, _Log(storage, partition)):
+        match decide(request, checked, _Log(storage, partition, self._scavenger.window_start_us)):
             case DuplicateIds((index, ordinal)):
                 entry = storage.entries_at(partition, [index])[0]
                 await self._wait_until_durable(partition, index)
@@ -427,12 +428,16 @@ class LogRepository(EventStreamRepository):
 class _Log:
     """A partition's log for `model.append.decide`: everything that is written, durable or not."""
 
-    def __init__(self, storage: Storage, partition: int) -> None:
+    def __init__(self, storage: Storage, partition: int, window_start_us: Callable[[], int]) -> None:
         self._storage = storage
         self._partition = partition
+        self._window_start_us = window_start_us
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self._storage.place_of_append(self._partition, first_event_id)
+
+    def has_expired(self, place: Place) -> bool:
+        return was_deleted_by(self._storage, self._partition, place, self._window_start_us())
 
     def tag(self, tag: str) -> tuple[int, int]:
         return self._storage.tag_head(self._partition, tag) or (0, 0)

@@ -73,6 +73,10 @@ class Scavenger:
         """How many callers wait for a run. A background run is not throttled while any do."""
         self._working_since = 0.0
 
+    def window_start_us(self) -> int:
+        """The time at which the deduplication window begins now."""
+        return self._clock_us() - self._window_us
+
     def open(self, *, is_needed: bool) -> None:
         """Allow background runs, and start them if the store has policies or deletions."""
         self._is_open, self._lock = True, asyncio.Lock()

@@ -6,7 +6,8 @@ The order of the checks is part of the contract (RULES.md rule 27):
    raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
 2. *Is it a retry?* Each part is identified by its first event id. A retry gets the original result, even if
    its expected version is long out of date. Its marks are ignored, because they moved with the original.
-   The same ids with different events are a conflict (`result_of_retry`). An append of marks alone has no
+   The same ids with different events are a conflict (`result_of_retry`). Once all events of an append have
+   been deleted for the deduplication window, its ids count as unused. An append of marks alone has no
    event ids: it is a retry if every mark already has exactly the requested value.
 3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
    number, then each stream at its expected version. The first failure rejects the whole append.
@@ -153,6 +154,10 @@ class Log(Protocol):
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         """Locate the append that has a part starting with this event, or return None."""
+        ...
+
+    def has_expired(self, place: Place) -> bool:
+        """Whether all events of the append at `place` were deleted before the deduplication window."""
         ...
 
     def head(self, stream: str) -> tuple[int, int]:
@@ -475,10 +480,14 @@ def decide(
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`."""
     known: Place | None = None
+    expired: Place | None = None
     for _, first_id, _ in checked:
         place = log.place_of_append(first_id)
-        if place is not None and (known is None or place < known):
-            known = place
+        if place is not None and place != expired and (known is None or place < known):
+            if log.has_expired(place):
+                expired = place
+            else:
+                known = place
     if known is not None:
         return DuplicateIds(known)
     if request.marks and (settled := _decide_marks(request, log)) is not None:
@@ -607,10 +616,12 @@ def _last_tag_number(parts: Sequence[Part], count: int) -> int:
 def result_of_retry(
     request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
 ) -> AppendResult | EventIdConflict:
-    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part.
+    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
+    may lack its first events or all of them.
 
     A retry gets the original result. It must have exactly the same events; the order of its streams and its
-    marks do not matter. Raises `Corrupt` if the stored data is corrupt.
+    marks do not matter. Deleted and erased events are compared by what is left of them: no digest of their
+    data is kept, because the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
     """
     if not request.parts:
         return result_of(
@@ -619,8 +630,10 @@ def result_of_retry(
     parts = request.parts
     before = _by_stream([part.stream for part in stored.parts], content)
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
+    kept = sum([chunk.count for chunks in content for chunk in chunks])
+    is_intact = kept == sum([part.count for part in stored.parts])
     if before.keys() == wanted.keys() and (
-        all(same_content(before[stream], chunks) for stream, chunks in wanted.items())
+        (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
         or _matches_what_is_left(wanted, stored.parts, content)
     ):
         return result_of(stored, duplicate=True)
@@ -639,8 +652,8 @@ def result_of_retry(
 def _matches_what_is_left(
     wanted: dict[str, list[Chunk]], parts: Sequence[Part], content: Sequence[Sequence[Chunk]]
 ) -> bool:
-    """Whether the events match a stored append whose events are partly deleted or erased, or that is a
-    deletion record, to which the leader added metadata."""
+    """Whether the events match stored parts whose events are partly deleted or erased, or a deletion
+    record."""
     left: dict[str, list[PackedEvent]] = {
         stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
     }
@@ -649,12 +662,20 @@ def _matches_what_is_left(
         del left[part.stream][: part.count]
         if len(events) != part.count or events[0][0] != part.first_id:
             return False
-        for event, kept in zip(events, unpack_chunks(chunks), strict=False):
-            if part.stream.startswith(DELETIONS):
-                kept = (kept[0], kept[1], kept[2], b"", JSON)
-            if kept not in (event, (event[0], event[1], b"", b"", JSON)):
+        if part.types and set(part.types) != {event[1] for event in events}:
+            return False
+        kept = unpack_chunks(chunks)
+        for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
+            if not _is_stored_as(part.stream, event, stored):
                 return False
     return not any(left.values())
+
+
+def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent) -> bool:
+    """Whether `stored` is this event, possibly erased, or the record of this deletion."""
+    if stream.startswith(DELETIONS):  # the leader added the metadata
+        return event[:3] == stored[:3]
+    return stored in (event, (event[0], event[1], b"", b"", JSON))
 
 
 def _repeated(
@@ -662,22 +683,26 @@ def _repeated(
 ) -> list[list[int]]:
     """`[part number, version, position, tag number]` for each single-event part that the stored append also
     contains. A client uses these to resend only the other parts."""
-    wanted: dict[bytes, int] = {}
+    wanted: dict[bytes, tuple[int, PackedEvent]] = {}
     for number, part in enumerate(parts):
         if len(part.chunks) == 1 and part.chunks[0].count == 1:
-            wanted[unpack_chunks(part.chunks)[0][0]] = number
+            event = unpack_chunks(part.chunks)[0]
+            wanted[event[0]] = number, event
     if not wanted:
         return []
     found: list[list[int]] = []
     position = stored.first_position
     for head, chunks in zip(stored.parts, content, strict=True):
-        for at, event in enumerate(unpack_chunks(chunks)):
-            number = wanted.get(event[0], -1)
-            if (
-                number >= 0
-                and parts[number].stream == head.stream
-                and unpack_chunks(parts[number].chunks) == [event]
-            ):
+        kept = unpack_chunks(chunks)
+        remains = list(enumerate(kept, head.count - len(kept)))
+        if len(kept) < head.count and head.first_id in wanted:
+            first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
+            remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
+        for at, remnant in remains:
+            if remnant[0] not in wanted:
+                continue
+            number, event = wanted[remnant[0]]
+            if parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant):
                 tag_number = head.first_tag_number + at if head.first_tag_number else 0
                 found.append([number, head.first_version + at, position + at, tag_number])
         position += head.count

@@ -16,9 +16,11 @@ from typing import Protocol, TypeAlias
 
 from allsource.storage.model.append import moves
 from allsource.storage.model.chunks import check_chunks
-from allsource.storage.model.entry import GAP, Entry, Mark, Part, PlacedPart, decode_entry, is_filler
+from allsource.storage.model.deletions import Records as DeletionRecords
+from allsource.storage.model.deletions import state_at
+from allsource.storage.model.entry import GAP, Entry, Mark, Part, Place, PlacedPart, decode_entry, is_filler
 from allsource.storage.model.errors import Corrupt, InvalidRequest
-from allsource.storage.model.index_rows import INDEXES, Index, Row, Sums, contradictions, rows_of
+from allsource.storage.model.index_rows import IDS, INDEXES, Index, Row, Sums, contradictions, rows_of
 from allsource.storage.model.log import LogMarks, MarkAt, PartitionState, StreamHead
 from allsource.storage.model.partition import tag_of
 
@@ -29,10 +31,12 @@ Records: TypeAlias = Callable[[], Iterable[tuple[int, bytes]]]
 """Returns a new iterator over the raw log, as `(index, record)` in order."""
 
 
-class Indexed(Protocol):
+class Indexed(DeletionRecords, Protocol):
     """What verification needs from a backend, besides the log."""
 
     def streams(self, partition: int, *, after: str, limit: int) -> list[tuple[str, StreamHead]]: ...
+
+    def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None: ...
 
     def index_rows(self, partition: int, index: Index) -> Iterable[Row]:
         """All rows of one of `INDEXES`, in any order."""
@@ -74,6 +78,7 @@ class _Replay:
     """The indexes of the records that cannot be read."""
     has_holes: bool = False
     """Whether scavenging has removed parts so far. Versions and tag numbers may then skip ahead."""
+    has_deletions: bool = False
     last_index: int = 0
     last_term: int = 0
     next_position: int = 1
@@ -116,6 +121,7 @@ class _Replay:
             self.marks.append(entry)
         except Corrupt as error:
             say(f"{at}: {error.message}")
+        self.has_deletions |= entry.needs_deletions
         self.has_holes |= entry.kind == GAP
         for placed in entry.placed():
             if is_filler(placed.part):
@@ -133,7 +139,8 @@ class _Replay:
         at = f"index {entry.index}, stream {part.stream!r}"
         head = self.heads.get(part.stream)
         version = head.version if head else 0
-        if not self._continues(part.first_version, version):
+        is_skip = not part.chunks and part.first_version > version > 0  # `append.skipped_versions`
+        if not is_skip and not self._continues(part.first_version, version):
             say(f"{at}: it continues at version {part.first_version} after {version}")
         if part.chunks and (fault := _fault_of_chunks(entry, placed)):
             say(f"{at}: {fault}")
@@ -208,8 +215,29 @@ def _check_index(
             if index not in skipped:
                 yield from rows_of(decode_entry(record, whole=False))[number]
 
+    def right_ids() -> Iterator[Row]:
+        """The ids of deleted events can be used again, which replaces their rows."""
+        for index, record in records():
+            appends = () if index in skipped else decode_entry(record, whole=False).appends
+            for ordinal, append in enumerate(appends):
+                for part in append.parts:
+                    if not is_filler(part) and (
+                        not _is_deleted(part, replay.partition, indexed)
+                        or indexed.place_of_append(replay.partition, part.first_id) == (index, ordinal)
+                    ):
+                        yield part.first_id, index, ordinal
+
     def stored() -> Iterable[Row]:
         rows = indexed.index_rows(replay.partition, kind)
         return (row for row in rows if row[kind.at] not in skipped) if skipped else rows
 
-    return contradictions(expected, right, stored)
+    faults = list(contradictions(expected, right, stored))
+    if faults and kind is IDS and replay.has_deletions:
+        expected = Sums(kind)
+        expected.add(right_ids())
+        return contradictions(expected, right_ids, stored)
+    return iter(faults)
+
+
+def _is_deleted(part: Part, partition: int, indexed: Indexed) -> bool:
+    return not part.chunks or part.last_version < state_at(indexed, partition, part.stream)[0].first_version

@@ -48,10 +48,9 @@ _APPENDED = f"""
     WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
     ORDER BY position
 """
-_HAS_DELETED_PARTS = "SELECT to_regclass('deleted_parts') IS NOT NULL"
 _DELETED = """
     SELECT position, stream_id, first_version, event_count, uuid_send(first_id),
-           coalesce(first_tag_number, 0)
+           coalesce(first_tag_number, 0), {types}
     FROM deleted_parts WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
     ORDER BY position
 """
@@ -78,6 +77,9 @@ class _Log:
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self.known
 
+    def has_expired(self, place: Place) -> bool:
+        return False  # `Appending` forgets an expired append, and decides again
+
     def head(self, stream: str) -> tuple[int, int]:
         return self.versions[stream], 0
 
@@ -99,6 +101,8 @@ class Appending:
     request: AppendRequest
     checked: Sequence[CheckedEvents]
     clock_us: Callable[[], int]
+    window_start_us: int = 0
+    """The time at which the deduplication window begins."""
     decides_first: bool = False
 
     async def run(self, connection: Any) -> AppendResult:
@@ -144,6 +148,11 @@ class Appending:
         match decide(self.request, self.checked, log):
             case DuplicateIds(place):
                 stored, content = await self._stored(connection, place.index)
+                is_deleted = bool(content) and not any(content)
+                if is_deleted and await deleting.forget_append(
+                    connection, self.partition, place.index, self.window_start_us
+                ):
+                    return await self._decide_then_write(connection)
                 answer = result_of_retry(self.request, stored, content)
                 if isinstance(answer, EventIdConflict):
                     raise answer
@@ -213,8 +222,9 @@ class Appending:
         arguments = (self.partition, position, max(count, STREAMS_MAX))
         events = events_of(await connection.fetch(_APPENDED, *arguments)) if count else []
         deleted = []
-        if len(events) != count and await connection.fetchval(_HAS_DELETED_PARTS):
-            deleted = await connection.fetch(_DELETED, *arguments)
+        if count and (has_types := await connection.fetchval(deleting.HAS_TYPES)) is not None:
+            statement = _DELETED.format(types="event_types" if has_types else "NULL")
+            deleted = await connection.fetch(statement, *arguments)
         parts, content = _parts(position, events, deleted)
         return StoredAppend(self.partition, 0, position, tuple(parts)), content
 
@@ -222,14 +232,16 @@ class Appending:
 def _parts(
     position: int, events: Sequence[Event], deleted: Sequence[Any]
 ) -> tuple[list[Part], list[tuple[Chunk, ...]]]:
-    """The parts of the append at a position, and their chunks. A part whose first event is deleted is
-    hollow, and a filler stands for what is forgotten."""
+    """The parts of the append at a position, and their chunks. A part may have lost its first events or
+    all of them, and a filler stands for what is forgotten."""
     found: list[tuple[int, Part, tuple[Chunk, ...]]] = []
-    for at, stream, version, count, first_id, number in deleted:
-        found.append((at, Part(stream, version, count, first_id, number, (), ()), ()))
-    hollow = {at + offset for at, part, _ in found for offset in range(part.count)}
-    kept = [event for event in events if event.position not in hollow]
-    for _, some in groupby(kept, lambda event: (event.stream, event.position - event.version)):
+    kept = {event.position: event for event in events}
+    for at, stream, version, count, first_id, number, types in deleted:
+        part = Part(stream, version, count, first_id, number, tuple(dict.fromkeys(types or ())), ())
+        rest = [kept.pop(one) for one in range(at, at + count) if one in kept]
+        is_complete = bool(rest) and rest[-1].version == part.last_version  # `events` may be cut off
+        found.append((at, part, pack_events(rest, compress=False) if is_complete else ()))
+    for _, some in groupby(kept.values(), lambda event: (event.stream, event.position - event.version)):
         run = list(some)
         part = Part(run[0].stream, run[0].version, len(run), run[0].id, run[0].tag_number, (), ())
         found.append((run[0].position, part, pack_events(run, compress=False)))

@@ -4,8 +4,9 @@ A deletion removes its rows from `events`, or blanks them, in the transaction th
 reader therefore has to filter. A stream's state is the metadata of its newest record, which a mark points
 to (`model.deletions`). Looking it up needs only tables that every schema has.
 
-A repository has no log, so it also keeps what later appends need: the first ids of deleted parts in
-`deleted_parts`, and the highest deleted number of each tag in a mark.
+A repository has no log, so it also keeps what later appends need: the first ids and the types of deleted
+parts in `deleted_parts`, and the highest deleted number of each tag in a mark. The parts of an append are
+forgotten together, once all its events have been deleted for the deduplication window.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import INTACT, DeletionState, mark_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import JSON
@@ -80,23 +82,71 @@ _DELETE_IDS = """
               FROM unnest($1::integer[], $2::bytea[]) AS given (partition, id)) AS w))
 """
 _PART = "partition_id, position, id, stream_id, version, part_count, tag_number, append_position"
-_KEEP_PARTS = f"""
-    INSERT INTO deleted_parts
-    SELECT *, $6::bigint FROM (
-        (SELECT {_PART} FROM events
-         WHERE stream_id = $1 AND version BETWEEN $2 AND $3 AND part_count > 0 ORDER BY version)
-        UNION ALL {_at("events", _PART, "$4", "$5")}) AS parts
+_DELETED_PARTS = f"""(
+    (SELECT {_PART} FROM events
+     WHERE stream_id = $1 AND version BETWEEN $2 AND $3 AND part_count > 0 ORDER BY version)
+    UNION ALL {_at("events", _PART, "$4", "$5")}) AS parts
 """
+_KEEP_PARTS = f"INSERT INTO deleted_parts SELECT *, $6::bigint FROM {_DELETED_PARTS}"
+_KEEP_PARTS_WITH_TYPES = f"""
+    INSERT INTO deleted_parts
+    SELECT *, $6::bigint, ARRAY(
+        SELECT event_type FROM events e
+        WHERE e.stream_id = parts.stream_id AND e.version >= parts.version
+          AND e.version < parts.version + parts.part_count
+        ORDER BY e.version)
+    FROM {_DELETED_PARTS}
+"""
+_RENEW_PART = """
+    UPDATE deleted_parts SET deleted_us = $4
+    WHERE stream_id = $1 AND first_version + event_count > $2 AND ctid = (
+        SELECT ctid FROM deleted_parts
+        WHERE partition_id = $3 AND position < (
+            SELECT position FROM events WHERE stream_id = $1 AND version BETWEEN $2 AND $2
+            ORDER BY version LIMIT 1)
+        ORDER BY position DESC LIMIT 1)
+"""
+"""Restarts the window of the part that has this version, if an earlier truncation ended inside it."""
+HAS_TYPES = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = parts AND attname = 'event_types')
+    FROM to_regclass('deleted_parts') AS parts WHERE parts IS NOT NULL
+"""
+"""Whether `deleted_parts` has its optional column (`migrate`). NULL if the table does not exist."""
 _KEEP_TAG = """
     INSERT INTO marks AS m
     SELECT partition_id, $3::text, tag_number, 0, position FROM events
     WHERE stream_id = $1 AND version BETWEEN $2 AND $2 ORDER BY version LIMIT 1
     ON CONFLICT (partition_id, name) DO UPDATE SET position = greatest(m.position, excluded.position)
 """
+_DUE = """
+    SELECT partition_id, append_position FROM deleted_parts WHERE deleted_us <= $1
+    ORDER BY deleted_us LIMIT $2 FOR UPDATE SKIP LOCKED
+"""
+_PARTS_OF_APPEND = """
+    FROM deleted_parts WHERE partition_id = w.partition AND position BETWEEN w.first AND w.last
+    ORDER BY position
+"""
+_APPENDS = f"""
+    SELECT w.*,
+           (SELECT max(deleted_us) FROM (SELECT deleted_us {_PARTS_OF_APPEND}) AS parts),
+           (SELECT append_position = w.first AND NOT starts_with(stream_id, '{DELETIONS}') FROM events
+            WHERE partition_id = w.partition AND position BETWEEN w.first AND w.last
+            ORDER BY position LIMIT 1)
+    FROM (
+        SELECT partition, first, coalesce((
+            SELECT position - 1 FROM deleted_parts
+            WHERE partition_id = partition AND position > first AND append_position <> first
+            ORDER BY position LIMIT 1), {NUMBER_MAX}) AS last
+        FROM unnest($1::integer[], $2::bigint[]) AS given (partition, first) OFFSET 0) AS w
+"""
+"""For each append: a range of positions with its deleted parts and no others, the time of its last
+deletion, and whether it still has events."""
+_PARTS_OF_APPENDS = f"""ctid = ANY (ARRAY(
+    SELECT found.ctid FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS w (partition, first, last),
+         LATERAL (SELECT ctid {_PARTS_OF_APPEND}) AS found))"""
+_POSTPONE = f"UPDATE deleted_parts SET deleted_us = $4 WHERE deleted_us < $4 AND {_PARTS_OF_APPENDS}"
 _FORGET = f"""
-    DELETE FROM deleted_parts WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM deleted_parts WHERE deleted_us <= $1
-        ORDER BY deleted_us LIMIT $2 FOR UPDATE SKIP LOCKED))
+    DELETE FROM deleted_parts WHERE {_PARTS_OF_APPENDS}
     RETURNING partition_id, position, starts_with(stream_id, '{DELETIONS}')
 """
 
@@ -165,15 +215,42 @@ async def delete_first_ids(connection: Any, ids: Sequence[tuple[int, bytes]]) ->
 async def remember(connection: Any, change: Change, now_us: int) -> None:
     """Keep what a repository needs of the events that `apply` is about to delete."""
     stream, first, last = change.deleted
-    await connection.execute(
-        _KEEP_PARTS, stream, first, last, change.partition, change.before.position, now_us
-    )
+    if first <= last:
+        await connection.execute(_RENEW_PART, stream, first, change.partition, now_us)
+    keep = _KEEP_PARTS_WITH_TYPES if await connection.fetchval(HAS_TYPES) else _KEEP_PARTS
+    await connection.execute(keep, stream, first, last, change.partition, change.before.position, now_us)
     if tag := tag_of(stream):
         await connection.execute(_KEEP_TAG, stream, last, TAG_MARKS + tag)
 
 
-async def forget(connection: Any, until_us: int) -> int:
-    """Forget up to `FORGOTTEN_AT_ONCE` parts that were deleted until this time. Returns their number."""
-    rows = await connection.fetch(_FORGET, until_us, FORGOTTEN_AT_ONCE)
-    await delete_at(connection, [(partition, at) for partition, at, is_record in rows if is_record])
-    return len(rows)
+async def forget(connection: Any, until_us: int, now_us: int) -> int:
+    """Examine up to `FORGOTTEN_AT_ONCE` parts that were deleted until `until_us`, and forget those whose
+    whole append was. The others are due again later. Returns how many it examined."""
+    due = await connection.fetch(_DUE, until_us, FORGOTTEN_AT_ONCE)
+    if not due:
+        return 0
+    by_time: dict[int, list[tuple[int, int, int]]] = {}
+    appends = await connection.fetch(_APPENDS, *zip(*set(map(tuple, due)), strict=True))
+    for partition, first, last, deleted_us, has_events in appends:
+        due_us = max(now_us, until_us + 1) if has_events else max(deleted_us, until_us)
+        by_time.setdefault(due_us, []).append((partition, first, last))
+    await _forget(connection, by_time.pop(until_us, []))
+    for due_us, ranges in by_time.items():
+        await connection.execute(_POSTPONE, *zip(*ranges, strict=True), due_us)
+    return len(due)
+
+
+async def forget_append(connection: Any, partition: int, position: int, until_us: int) -> bool:
+    """Forget the append at this position if all its events were deleted until `until_us`. Returns whether
+    they were."""
+    _, _, last, deleted_us, has_events = await connection.fetchrow(_APPENDS, [partition], [position])
+    if has_events or deleted_us is None or deleted_us > until_us:
+        return False
+    await _forget(connection, [(partition, position, last)])
+    return True
+
+
+async def _forget(connection: Any, ranges: Sequence[tuple[int, int, int]]) -> None:
+    if ranges:
+        rows = await connection.fetch(_FORGET, *zip(*ranges, strict=True))
+        await delete_at(connection, [(partition, at) for partition, at, is_record in rows if is_record])

@@ -27,6 +27,7 @@ from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, For
 from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1
+from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import Target, driver, quoted
 from allsource.storage.postgres.log_tables import RAISE_FORMAT
 
@@ -64,6 +65,8 @@ _SCHEMA = """
 """
 _VERSION = "SELECT coalesce(max(version), 0) FROM allsource_migrations"
 _IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'events'::regclass"
+_ADD_TYPES = "ALTER TABLE deleted_parts ADD COLUMN event_types text[]"
+"""No migration, because 74fe1e89 works with the column, and would refuse a migration."""
 _HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
@@ -134,6 +137,7 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
         await _revise(connection, target)
         if log_format == FORMAT_WITH_DELETIONS:
             await update_views(connection, target)
+            await _keep_deleted_types(connection, target)
     if progress is not None:
         progress.finish()
     return identity
@@ -255,7 +259,24 @@ async def allow_deletions(connection: Any, target: Target) -> None:
     if await connection.fetchval("SELECT min(version) FROM allsource_migrations") > -REVISION:
         await _apply_revision(connection)
     await _migrate(connection, DELETION_VERSION)
+    await connection.execute(_ADD_TYPES)
     await connection.execute(RAISE_FORMAT)
+
+
+async def _keep_deleted_types(connection: Any, target: Target) -> None:
+    """Add the optional column to a schema in which 74fe1e89 made the first deletion."""
+    if await connection.fetchval(HAS_TYPES) is not False:
+        return
+    try:
+        async with connection.transaction():  # a savepoint
+            await connection.execute(f"SET LOCAL lock_timeout = '1s'; {_ADD_TYPES}")
+    except _postponing() as error:
+        _log.warning(
+            "%s works, but does not compare the types in a retry of deleted events until the owner of its"
+            " tables opens it (%s)",
+            target.shown,
+            error,
+        )
 
 
 async def update_views(connection: Any, target: Target) -> bool:

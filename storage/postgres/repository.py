@@ -174,7 +174,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        appending = Appending(partition, request, checked, self._clock_us)
+        appending = Appending(
+            partition, request, checked, self._clock_us, self._scavenger.window_start_us()
+        )
         if not (request.parts and request.parts[0].stream.startswith(DELETIONS)):
             return await self._transact(appending.run)
 

@@ -81,7 +81,7 @@ class Scavenging:
         ((records, purged),) = await self._pool.fetch(_RECORDS, DELETIONS, prefix_end(DELETIONS))
         if not records:
             return ScavengeResult(expired, 0)
-        forget = partial(deleting.forget, until_us=run.forget_until_us)
+        forget = partial(deleting.forget, until_us=run.forget_until_us, now_us=run.now_us)
         while await self._pool.transaction(forget) == deleting.FORGOTTEN_AT_ONCE:
             await run.pause()
         if not run.is_thorough or records == int(purged or 0):

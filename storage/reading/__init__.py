@@ -9,6 +9,7 @@ Modules
     scans      reads a partition by position and time
     filters    selects parts of entries by event type and stream prefix
     committed  finds the end of a stream or tag as of a log index
+    retries    decides whether the ids of a deleted append still identify a retry
     entries    a cache of decoded log entries
     rereads    a cache of the last page read from each stream
 """

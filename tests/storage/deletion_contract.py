@@ -16,6 +16,7 @@ import pytest
 from allsource.storage.model.answers import Removals, StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
+    EventIdConflict,
     EventsDeleted,
     InvalidRequest,
     NotFound,
@@ -27,6 +28,7 @@ from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import EventStreamRepository
+from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.storage.following_contract import PATIENCE_S, numbers, payloads, take
 from tests.storage.repository_backend import Clock, RepositoryBackend
@@ -281,6 +283,79 @@ class DeletionContract:
         for (stream, batch), result in zip(sent, results, strict=True):
             assert await events.append(stream, batch) == result._replace(duplicate=True)
         assert [event async for event in events.read_all()] == before
+
+    @pytest.mark.parametrize("reused", [0, 1, 2])
+    async def test_a_deleted_id_with_another_type_is_no_duplicate(self, store: Store, reused: int) -> None:
+        events, sent = store.events, numbers(1, 3)
+        for event in sent:
+            await events.append(A, event)
+        await events.delete(A)
+        await store.settle()
+        other = NewEvent.json("Other", id=sent[reused].id)
+        if store.stage == "forgotten":
+            assert (await events.append(A, other, "no_stream")).streams[0].first_version == 4
+        else:
+            with pytest.raises(EventIdConflict):
+                await events.append(A, other, "no_stream")
+
+    @pytest.mark.parametrize("scavenges", [False, True])
+    async def test_deleted_ids_are_free_after_the_window(self, store: Store, scavenges: bool) -> None:
+        events = store.events
+        sent = [NewEvent.json("T", "old") for _ in range(3)]
+        for event in sent:
+            await events.append(A, event)
+        await events.delete(A)
+        if scavenges:
+            await store.settle()
+        store.clock.now += timedelta(hours=25)
+        again = [NewEvent.json("T", "new", id=event.id) for event in sent]
+        results = [await events.append(A, event) for event in again]
+        await store.settle()
+        assert payloads(await events.read_stream(A)) == ["new"] * 3
+        for event, result in zip(again, results, strict=True):
+            assert await events.append(A, event) == result._replace(duplicate=True)
+
+    async def test_a_retry_is_recognized_while_any_of_its_events_is_left(self, store: Store) -> None:
+        events, own, other = store.events, numbers(1, 3), numbers(4, 5)
+        await store.fill(A, 1)
+        parts = [(A, own, "any"), (B, other, "any")]
+        duplicate = (await events.append_many(parts))._replace(duplicate=True)
+        await events.truncate(A, 4)
+        await events.delete(B)
+        await store.settle()
+        assert await events.append_many(parts) == duplicate
+        changed = [*own[:2], NewEvent.json(own[2].type, "changed", id=own[2].id)]
+        for wrong in ([(A, changed, "any"), parts[1]], parts[1:]):
+            with pytest.raises(EventIdConflict):
+                await events.append_many(wrong)
+
+    async def test_the_window_begins_when_the_last_event_is_deleted(
+        self, backend: RepositoryBackend
+    ) -> None:
+        clock, sent = Clock(), numbers(1, 3)
+        async with backend.make(clock=clock) as events:
+            await events.append(A, sent)
+            for before in (2, 4):
+                await events.truncate(A, before)
+                clock.now += timedelta(hours=20)
+            assert (await events.append(A, sent)).duplicate
+
+    @pytest.mark.parametrize("size", [1, 2, 3, 6])
+    async def test_a_batch_handler_repeats_removed_outputs_in_other_batches(
+        self, store: Store, size: int
+    ) -> None:
+        events, outputs = store.events, numbers(1, 6)
+        with batch_handler():
+            await events.append(A, outputs[:4])
+        await events.truncate(A, 3)
+        await events.erase(A, [3])
+        await store.settle()
+        with batch_handler():
+            for at in range(0, 6, size):
+                await events.append(A, outputs[at : at + size])
+            with pytest.raises(EventIdConflict):
+                await events.append(A, [NewEvent.json("Other", id=outputs[0].id)])
+        assert payloads(await events.read_stream(A)) == [None, 4, 5, 6]
 
     # -- other read paths
 

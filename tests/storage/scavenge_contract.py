@@ -44,6 +44,7 @@ class Writer:
         self.storage = storage
         self.random = Random(seed)
         self.term = 1
+        self.window_start_us = NEVER
         self.data = {}
 
     @property
@@ -60,7 +61,9 @@ class Writer:
 
     def decide(self, request):
         assert partition_of_append(request, PARTITIONS) == P
-        return decide(request, check_append(request, Limits()), _Log(self.storage, P))
+        return decide(
+            request, check_append(request, Limits()), _Log(self.storage, P, lambda: self.window_start_us)
+        )
 
     def write(self, *requests):
         """Store independent requests in one entry. Returns the rejections."""
@@ -135,7 +138,7 @@ class Writer:
 
     def summary(self):
         """What scavenging must not change."""
-        storage, log = self.storage, _Log(self.storage, P)
+        storage, log = self.storage, _Log(self.storage, P, lambda: NEVER)
         return (
             storage.load(P),
             [(storage.head(P, stream), log.head(stream), log.deletion(stream)) for stream in STREAMS],
@@ -238,6 +241,19 @@ class ScavengeContract:
         writer.scavenge(ALWAYS)
         assert writer.decide(requests[1]) == DuplicateIds((reuse.index, 0))
         check_lookups(storage)
+
+    @pytest.mark.parametrize("scavenges", [False, True])
+    def test_an_id_that_is_used_again_is_no_fault(self, storage, scavenges):
+        writer = Writer(storage)
+        request = writer.request(A)
+        writer.write(request)
+        writer.remove(deletions.deletion(A))
+        if scavenges:
+            writer.scavenge(ALWAYS)
+        writer.window_start_us = ALWAYS
+        writer.write(request)
+        assert writer.decide(request) == DuplicateIds((writer.last, 0))
+        assert list(storage.verify(P)) == []
 
     def test_only_deletion_needs_the_new_format(self, storage):
         writer = Writer(storage)

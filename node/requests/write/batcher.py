@@ -37,6 +37,7 @@ from allsource.storage.model.append import (
     decide,
     without_time,
 )
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (
@@ -116,10 +117,12 @@ class Batcher:
         on_fault: OnFault = not_expected,
         control: int = -1,
         tag_bytes_of: Callable[[str], int | None] = lambda user: None,
+        deduplication_window_us: int = NUMBER_MAX,
     ) -> None:
         """`control` is the partition of the system streams, to which only nodes append. `tag_bytes_of`
         returns how many bytes a user may store under one tag, or None for no limit."""
         self._control = control
+        self._deduplication_window_us = deduplication_window_us
         self._allows_reserved = limits.reserved_streams == "allow"
         self._tag_bytes_of = tag_bytes_of
         self._instruments = instruments
@@ -250,6 +253,9 @@ class Batcher:
         most = PENDING_MAX if per_us is None else max(PENDING_MAX, int(PENDING_US * per_us))
         return most - self._responder.pending_count
 
+    def _window_start_us(self) -> int:
+        return self._timestamp_us - self._deduplication_window_us
+
     def _decide(self, context: RequestContext) -> None:
         """Decide an append, and act on the decision."""
         partition = context.partition
@@ -267,7 +273,7 @@ class Batcher:
         backlog = self._backlogs.get(partition)
         if backlog is None:
             backlog = self._backlogs[partition] = PendingAppends(
-                LogView(self._store, partition), self._responder.answer
+                LogView(self._store, partition, self._window_start_us), self._responder.answer
             )
         checked = context.checked
         try:

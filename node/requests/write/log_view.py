@@ -6,6 +6,8 @@ decided but not yet proposed, because a second append is ordered after the first
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.deletions import DeletionState, head_of, record_in, state_at
@@ -13,6 +15,7 @@ from allsource.storage.model.entry import Entry, NewAppend, Place
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
+from allsource.storage.reading.retries import was_deleted_by
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags and
@@ -28,10 +31,22 @@ class LogView:
     holds everything newer until `written`. Whatever else it holds is a cache.
     """
 
-    __slots__ = ("_deletions", "_heads", "_ids", "_indexes", "_is_ahead", "_marks", "_tags", "partition")
+    __slots__ = (
+        "_deletions",
+        "_heads",
+        "_ids",
+        "_indexes",
+        "_is_ahead",
+        "_marks",
+        "_tags",
+        "_window_start_us",
+        "partition",
+    )
 
-    def __init__(self, indexes: Storage, partition: int) -> None:
+    def __init__(self, indexes: Storage, partition: int, window_start_us: Callable[[], int]) -> None:
+        """`window_start_us` returns the time at which the deduplication window begins now."""
         self.partition = partition
+        self._window_start_us = window_start_us
         self._indexes = indexes
         self._heads: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
         self._tags: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
@@ -84,6 +99,10 @@ class LogView:
         if found is None:
             found = self._indexes.place_of_append(self.partition, first_event_id)
         return found
+
+    def has_expired(self, place: Place) -> bool:
+        """See `append.Log.has_expired`."""
+        return was_deleted_by(self._indexes, self.partition, place, self._window_start_us())
 
     def decided(self, new: NewAppend, place: Place) -> None:
         """Record an append that will be at `place`. Storage receives it with the next write."""

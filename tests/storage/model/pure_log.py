@@ -40,6 +40,9 @@ class PureLog:
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self._ids.get(first_event_id)
 
+    def has_expired(self, place: Place) -> bool:
+        return False
+
     def tag(self, tag: str) -> tuple[int, int]:
         return self._tags.get(tag, (0, 0))
 

@@ -306,10 +306,28 @@ async def test_ids_and_superseded_records_stay_for_the_window(postgres_url):
         clock.now += timedelta(seconds=1)
         await events.scavenge()
         assert sql(postgres_url, "SELECT count(*) FROM events WHERE stream_id LIKE '$%'") == 1
+        assert await events.append_many(parts) == first._replace(duplicate=True)  # the other part exists
+        await events.delete("b{t}")
+        clock.now += timedelta(seconds=60)
+        await events.scavenge()
         assert sql(postgres_url, "SELECT count(*) FROM deleted_parts") == 0
-        with pytest.raises(EventIdConflict):  # the other part still exists
-            await events.append_many(parts)
         assert (await events.append("a{t}", sent[:2])).streams[0].first_version == 3
+
+
+async def test_a_schema_without_the_types_of_deleted_parts_works_and_gets_them(postgres_url):
+    old, new = NewEvent.json("Old"), NewEvent.json("New")
+    async with Repository(postgres_url) as events:
+        await events.append("first", event(0))
+        await events.delete("first")
+        sql(postgres_url, "ALTER TABLE deleted_parts DROP COLUMN event_types")  # as 74fe1e89 leaves it
+        await events.append("s", old)
+        await events.delete("s")
+    async with Repository(postgres_url) as events:
+        await events.append("s", new)
+        await events.delete("s")
+        assert (await events.append("s", old)).duplicate
+        with pytest.raises(EventIdConflict):
+            await events.append("s", NewEvent.json("Other", id=new.id))
 
 
 async def test_processes_apply_max_bytes_together_and_oldest_first(postgres_url):
