@@ -253,6 +253,8 @@ class RunsOfPage:
             return dead - low + (self.add(entry, placed, dead, high) if dead <= high else 0)
         if high - low + 1 == count <= self.events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
+        if self.events_left <= 0:  # the part may begin with deleted events, so `low` can be inside a chunk
+            return 0
         high = min(high, low + self.events_left - 1)
         first = taken = 0
         for head in part.chunks:

@@ -359,6 +359,13 @@ class DeletionContract:
 
     # -- other read paths
 
+    async def test_a_page_that_is_full_before_a_partly_deleted_append(self, store: Store) -> None:
+        await store.events.append_many([(A, numbers(1, 1), "any"), (B, numbers(2, 6), "any")])
+        await store.events.truncate(B, 3)
+        await store.settle()
+        async with asyncio.timeout(PATIENCE_S):
+            assert payloads(await store.events.read_partition(PARTITION, limit=1)) == [1]
+
     async def test_tags_skip_deleted_events_and_reuse_no_number(self, store: Store) -> None:
         events = store.events
         for stream in (A, B, A, A, B, A, A, A):
