@@ -109,7 +109,13 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
     stream = command.stream
     if stream[:1] == OWN:
         return MissingGrant("delete", "the system stream", stream)
-    return None if rights.delete_streams.covers(stream) else MissingGrant("delete", "stream", stream)
+    if not rights.delete_streams.covers(stream):
+        return MissingGrant("delete", "stream", stream)
+    if request.marks and "admin" not in rights.roles:  # it brings its own time
+        return MissingGrant("admin")
+    if command != command.as_recorded():  # it can create the stream, or take versions and tag numbers
+        return _append(rights, AppendRequest((request.parts[0]._replace(stream=stream),)))
+    return None
 
 
 def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:
@@ -117,8 +123,17 @@ def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:
     if stream[:1] == OWN:
         if stream == POLICY_STREAM and "ops" not in rights.roles:
             return None if "delete" in rights.roles else MissingGrant("delete")
+        if stream.startswith(DELETIONS) and _is_lookup(request) and rights.roles & {"read", "append"}:
+            return None  # `redaction` removes the records of streams that the user may not read
         return _read_own(rights, group_owning(stream))
     return None if rights.read_streams.covers(stream) else MissingGrant("read", "stream", stream)
+
+
+def _is_lookup(request: ReadStream) -> bool:
+    """Whether it reads the metadata, or backward without a filter, as `export` and `import` do. The pages
+    of another read could reveal the type or the time of a hidden record."""
+    is_filtered = request.types or request.not_types or request.until_us
+    return not (is_filtered or request.waits or (request.forward and request.limit))
 
 
 def _read_own(rights: Rights, group: str) -> MissingGrant | None:

@@ -5,7 +5,7 @@ how much is stored. Users with the role `ops` see all of this. For other users, 
 are blanked. They keep their positions, because subscribers to a partition count them.
 
 Deletion records stay visible. They name only streams that the reader may read, and a projection needs them
-to purge its own copy.
+to purge its own copy. A read of a deletion stream itself is filtered in the same way.
 """
 
 from __future__ import annotations
@@ -20,16 +20,20 @@ from allsource.cluster.protocol.requests import (
     ListStreams,
     PartitionPage,
     ReadPartition,
+    ReadStream,
     Request,
     Result,
     Run,
+    StreamPage,
     StreamsPage,
 )
+from allsource.node.admission.grants import Rights
 from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_events
+from allsource.storage.model.deletions import record_in
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.partition import DELETIONS, OWN
+from allsource.storage.model.partition import DELETIONS, OWN, tag_of
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
@@ -48,6 +52,10 @@ Reply = Callable[[Result | AllsourceError], None]
 
 def redacting(user: User, request: Request, reply: Reply) -> Reply:
     """Wrap `reply` to redact the response, or return it unchanged if nothing needs hiding."""
+    if type(request) is ReadStream and request.stream.startswith(DELETIONS):
+        if user.has_key or user.has("ops"):
+            return reply
+        return lambda outcome: reply(_readable_records(user.rights, outcome))
     if type(request) not in _REDACTED or user.has_key or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
@@ -74,6 +82,21 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     elif isinstance(outcome, ClusterView):
         return ClusterView(_public_status(outcome.value))
     return outcome
+
+
+def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:
+    """A page of a deletion stream without the records of streams that the user may not read."""
+    if not isinstance(outcome, StreamPage):
+        return outcome
+    runs = [run for run in outcome.runs if run.take and _may_read(rights, record_in(run.chunk)[0].stream)]
+    return outcome._replace(runs=tuple(runs))
+
+
+def _may_read(rights: Rights, stream: str) -> bool:
+    if stream[:1] == OWN:
+        return False
+    tag = tag_of(stream)
+    return rights.read_streams.covers(stream) or (tag != "" and rights.read_tags.covers(tag))
 
 
 def _is_hidden(run: Run) -> bool:

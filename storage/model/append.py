@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
@@ -51,7 +52,15 @@ from allsource.storage.model.chunks import (
     same_content,
     unpack_chunks,
 )
-from allsource.storage.model.deletions import TYPES, Deletion, DeletionState, applied, command_in, mark_name
+from allsource.storage.model.deletions import (
+    TYPES,
+    Deletion,
+    DeletionState,
+    applied,
+    command_in,
+    mark_name,
+    record_of,
+)
 from allsource.storage.model.entry import Append, Mark, NewAppend, Part, Place, StoredAppend, chunk_heads
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -71,6 +80,7 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
     DELETIONS,
+    DOT_SEGMENTS,
     OWN,
     POLICY_STREAM,
     check_name,
@@ -85,6 +95,8 @@ from allsource.storage.model.retention import Policies, policies_in, policy_chun
 
 TIME_MARK = "$time"
 """See `with_time`."""
+SKIPPED_TYPE = "$Skipped"
+"""See `skipped_versions`."""
 MARKS_MAX = 1024
 """Marks that one append may move."""
 STREAMS_MAX = 1024
@@ -247,8 +259,8 @@ def deletion_in(request: AppendRequest) -> Deletion | None:
     """The deletion command that an untrusted append carries, if any. Raises `InvalidRequest`."""
     if not any(part.stream.startswith(DELETIONS) for part in request.parts):
         return None
-    part = request.parts[0]
-    if len(request.parts) > 1 or request.marks or part.expected != ANY or request.expected_tag != ANY:
+    part, marks = request.parts[0], without_time(request).marks
+    if len(request.parts) > 1 or marks or part.expected != ANY or request.expected_tag != ANY:
         raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
     return command_in(part.chunks)
 
@@ -475,10 +487,10 @@ class ExpectationFailed:
 
 
 def decide(
-    request: AppendRequest, checked: Sequence[CheckedEvents], log: Log
+    request: AppendRequest, checked: Sequence[CheckedEvents], log: Log, may_skip: bool = False
 ) -> NewAppend | DuplicateIds | ExpectationFailed:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
-    `check_append`."""
+    `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion."""
     known: Place | None = None
     expired: Place | None = None
     for _, first_id, _ in checked:
@@ -504,7 +516,7 @@ def decide(
     several = len(request.parts) > 1
     for stream, expected, chunks in request.parts:
         if stream.startswith(DELETIONS):
-            return _decide_deletion(stream, chunks, log)
+            return _decide_deletion(stream, chunks, log, may_skip)
         count, first_id, types = checked[len(decided)]
         version, index = log.head(stream)
         if several:
@@ -529,7 +541,9 @@ def decide(
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
 
 
-def _decide_deletion(records: str, chunks: Sequence[Chunk], log: Log) -> NewAppend | ExpectationFailed:
+def _decide_deletion(
+    records: str, chunks: Sequence[Chunk], log: Log, may_skip: bool
+) -> NewAppend | ExpectationFailed:
     """Return the record to append to the deletion stream `records`, or the reason not to."""
     command = command_in(chunks)
     stream, expected = command.stream, command.expected
@@ -538,18 +552,44 @@ def _decide_deletion(records: str, chunks: Sequence[Chunk], log: Log) -> NewAppe
         return ExpectationFailed(
             WrongExpectedVersion(stream, show_expected(expected), max(version, 0)), index
         )
-    if version == 0:
+    if command.skip_to and not may_skip:
+        return ExpectationFailed(InvalidRequest("only an import into a cluster can skip versions"), index)
+    if command.skip_to > abs(version) and log.deletion(stream).forever:
+        return ExpectationFailed(StreamDeleted(stream), index)
+    if version == 0 and (not command.skip_to or stream[:1] == OWN or stream in DOT_SEGMENTS):
         return ExpectationFailed(
             NotFound(f"no stream {stream!r}: nothing was removed", stream=stream), index
         )
     state = applied(command, log.deletion(stream), abs(version))
     if isinstance(state, InvalidRequest):
         return ExpectationFailed(state, index)
-    event_id, event_type, data, _, _ = unpack_chunks(chunks)[0]
+    event_id, event_type, _, _, _ = unpack_chunks(chunks)[0]
+    data = command.as_recorded().encode()
     stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
     number = log.head(records)[0] + 1
     part = Part(records, number, 1, event_id, 0, (event_type,), chunk_heads(stored))
     return NewAppend(Append((part,), (Mark(mark_name(stream), number, 0),)), (stored[0].data,))
+
+
+def skipped_versions(request: AppendRequest, log: Log) -> list[NewAppend]:
+    """The appends that must precede an accepted deletion, in its entry, if it skips versions.
+
+    They are what scavenging leaves of deleted events: a hollow part at the stream's first version, and one
+    at its last. So a skip takes at most two positions, and the nodes of 74fe1e89 can replicate it.
+    """
+    command = deletion_in(request)
+    if command is None:
+        return []
+    stream, version = command.stream, abs(log.head(command.stream)[0])
+    event_id, tag = unpack_chunks(request.parts[0].chunks)[0][0], tag_of(stream)
+    appends: list[NewAppend] = []
+    for skipped in sorted({1, command.skip_to}):
+        if version < skipped <= command.skip_to:
+            first_id = blake2b(event_id + b"%d" % skipped, digest_size=16).digest()
+            number = log.tag(tag)[0] + len(appends) + 1 if tag else 0
+            part = Part(stream, skipped, 1, first_id, number, (SKIPPED_TYPE,), ())
+            appends.append(NewAppend(Append((part,)), ()))
+    return appends
 
 
 def _decide_marks(request: AppendRequest, log: Log) -> DuplicateIds | ExpectationFailed | None:
@@ -644,8 +684,11 @@ def result_of_retry(
         partition=stored.partition,
         first_position=stored.first_position,
     )
-    if repeated := _repeated(parts, stored, content):
+    if not parts[0].stream.startswith(DELETIONS) and (repeated := _repeated(parts, stored, content)):
         conflict.details.update(stored=repeated, index=stored.index)
+        if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
+            ends = [one.last_version for one in stored.parts if one.stream == parts[0].stream]
+            conflict.details["last_version"] = max(ends)
     return conflict
 
 
@@ -673,8 +716,9 @@ def _matches_what_is_left(
 
 def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent) -> bool:
     """Whether `stored` is this event, possibly erased, or the record of this deletion."""
-    if stream.startswith(DELETIONS):  # the leader added the metadata
-        return event[:3] == stored[:3]
+    if stream.startswith(DELETIONS):
+        command = command_in(pack_chunks([event], compress=False))
+        return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
     return stored in (event, (event[0], event[1], b"", b"", JSON))
 
 

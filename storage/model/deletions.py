@@ -10,6 +10,9 @@ subscriber can receive it as a notice.
 * The same append moves the mark `mark_name(stream)`. The index of marks then finds a stream's newest record
   as of any log index (`state_at`).
 
+An import must also reproduce deletions of events that it never had. Its command can therefore *skip*
+versions first. The leader then writes what scavenging would have left of them (`append.skipped_versions`).
+
 Readers apply the state to whatever the log still holds. `scavenge` removes the bytes later.
 """
 
@@ -46,6 +49,8 @@ RANGES_MAX = 1000
 COMMAND_BYTES_MAX = 64 << 10
 TYPES = {"truncate": "$StreamTruncated", "delete": "$StreamDeleted", "erase": "$EventsErased"}
 """The event type of each operation's record."""
+SKIP_MAX = 10**18
+"""The highest version to which a stream can skip. It leaves room below `entry.NUMBERS_END`."""
 _CACHED_STATES = 2048
 
 _Version = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
@@ -65,6 +70,15 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     """For `delete`: whether the stream can never be reopened."""
     versions: Annotated[Ranges, msgspec.Meta(max_length=RANGES_MAX)] = ()
     """For `erase`: the versions to erase. Empty means all."""
+    skip_to: Annotated[int, msgspec.Meta(ge=0, le=SKIP_MAX)] = 0
+    """For an import's `truncate` or `delete`: the version to which a shorter stream advances first."""
+    deleted_at: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
+    """For an import's `truncate`: the version at which the original stream was deleted and reopened."""
+
+    def as_recorded(self) -> Deletion:
+        """The command as its record holds it. The record's state has the effect of the last two fields,
+        which release 74fe1e89 cannot read."""
+        return msgspec.structs.replace(self, skip_to=0, deleted_at=0)
 
     def encode(self) -> bytes:
         """The command as JSON."""
@@ -171,7 +185,7 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
     elif versions is not None:
         if isinstance(versions, str | bytes) or not isinstance(versions, Iterable):
             raise InvalidRequest(f"versions must be a list of versions, not {shown(versions)}")
-        ranges = _merged((whole_number("a version", one),) * 2 for one in versions)
+        ranges = merged((whole_number("a version", one),) * 2 for one in versions)
         if not ranges:
             raise InvalidRequest("versions is empty; omit it to erase all events of the stream")
     if len(ranges) > RANGES_MAX:
@@ -207,6 +221,11 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
             raise ValueError("its event does not match its operation")
         if any(low > high for low, high in command.versions):
             raise ValueError("a range of versions ends before it begins")
+        if command.deleted_at >= (command.before if command.operation == "truncate" else 1):
+            raise ValueError("only a truncation has a deleted_at, and it must be below its before")
+        ends_there = command.operation == "truncate" and command.skip_to == command.before - 1
+        if command.skip_to and not (ends_there or command.operation == "delete"):
+            raise ValueError("it must delete all versions that it skips")
     except (ValueError, Corrupt) as error:
         raise InvalidRequest(f"invalid deletion request: {error}") from None
     _deletable(command.stream)
@@ -216,14 +235,15 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
 def applied(command: Deletion, state: DeletionState, version: int) -> DeletionState | InvalidRequest:
     """The state after a command, for a stream whose newest version is `version`, or why it cannot apply."""
     first, deleted_at, forever, erased = state.first_version, state.deleted_at, state.forever, state.erased
+    version = max(version, command.skip_to)
     if command.operation == "delete":
         first, deleted_at, forever = version + 1, version, forever or command.forever
     elif command.operation == "truncate":
         if command.before > version + 1:
             return _beyond_the_end(command.stream, f"truncate before version {command.before}", version)
-        first = max(first, command.before)
+        first, deleted_at = max(first, command.before), max(deleted_at, command.deleted_at)
     else:
-        erased = _merged([*erased, *(command.versions or [(1, version)])])
+        erased = merged([*erased, *(command.versions or [(1, version)])])
         if erased[-1][1] > version:
             return _beyond_the_end(command.stream, f"erase version {erased[-1][1]}", version)
     erased = tuple((max(low, first), high) for low, high in erased if high >= first)
@@ -240,14 +260,15 @@ def _beyond_the_end(stream: str, action: str, version: int) -> InvalidRequest:
     )
 
 
-def _merged(ranges: Iterable[tuple[int, int]]) -> Ranges:
-    merged: list[tuple[int, int]] = []
+def merged(ranges: Iterable[tuple[int, int]]) -> Ranges:
+    """The same versions in ascending ranges that neither overlap nor touch."""
+    joined: list[tuple[int, int]] = []
     for low, high in sorted(ranges):
-        if merged and low <= merged[-1][1] + 1:
-            merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
+        if joined and low <= joined[-1][1] + 1:
+            joined[-1] = (joined[-1][0], max(high, joined[-1][1]))
         else:
-            merged.append((low, high))
-    return tuple(merged)
+            joined.append((low, high))
+    return tuple(joined)
 
 
 # -- records

@@ -20,6 +20,7 @@ from allsource.storage.model.append import (
     deletion_request,
     partition_of_append,
     result_of_retry,
+    skipped_versions,
 )
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, decode_entry, make_entry
@@ -51,6 +52,10 @@ class Writer:
     def last(self):
         return self.storage.load(P).last_index
 
+    @property
+    def log(self):
+        return _Log(self.storage, P, lambda: self.window_start_us)
+
     def request(self, stream, count=1, marks=()):
         size = self.random.choice((8, 8, 900))
         events = [
@@ -61,14 +66,17 @@ class Writer:
 
     def decide(self, request):
         assert partition_of_append(request, PARTITIONS) == P
-        return decide(
-            request, check_append(request, Limits()), _Log(self.storage, P, lambda: self.window_start_us)
-        )
+        return decide(request, check_append(request, Limits()), self.log, may_skip=True)
 
     def write(self, *requests):
         """Store independent requests in one entry. Returns the rejections."""
         decisions = [self.decide(request) for request in requests]
-        appends = [one for one in decisions if isinstance(one, NewAppend)]
+        appends = [
+            append
+            for request, one in zip(requests, decisions, strict=True)
+            if isinstance(one, NewAppend)
+            for append in (*skipped_versions(request, self.log), one)
+        ]
         end = self.storage.load(P)
         entry = make_entry(
             partition=P,
@@ -253,6 +261,22 @@ class ScavengeContract:
         writer.window_start_us = ALWAYS
         writer.write(request)
         assert writer.decide(request) == DuplicateIds((writer.last, 0))
+        assert list(storage.verify(P)) == []
+
+    @pytest.mark.parametrize(("stream", "events"), [(A, 2), (STREAMS[-1], 0)])
+    def test_skipped_versions_are_like_scavenged_ones(self, storage, stream, events):
+        writer = Writer(storage)
+        for _ in range(events):
+            writer.write(writer.request(stream))
+        for last in (10**9, 10**12):
+            skip = writer.remove(deletions.Deletion("truncate", stream, before=last + 1, skip_to=last))
+            index, ordinal = writer.decide(skip).place
+            (entry,) = storage.entries_at(P, [index])
+            assert result_of_retry(skip, entry.stored(ordinal), entry.content(ordinal)).duplicate
+            writer.write(writer.request(stream))
+            assert list(storage.verify(P)) == []
+        writer.scavenge(ALWAYS)
+        assert list(writer.stored()) == [(stream, 10**12 + 1)]
         assert list(storage.verify(P)) == []
 
     def test_only_deletion_needs_the_new_format(self, storage):

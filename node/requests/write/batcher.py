@@ -35,6 +35,7 @@ from allsource.storage.model.append import (
     check_append,
     check_append_in_steps,
     decide,
+    skipped_versions,
     without_time,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -50,7 +51,7 @@ from allsource.storage.model.errors import (
     QueueFull,
     Unavailable,
 )
-from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
+from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
 from allsource.storage.model.times import rfc3339
 from allsource.storage.reading.entries import RecentEntries
 
@@ -284,7 +285,7 @@ class Batcher:
             self._refuse_unchecked(context, error)
             return
         try:
-            decision = decide(request, checked, backlog.view)
+            decision = decide(request, checked, backlog.view, True)
             if (
                 type(decision) is NewAppend
                 and context.user
@@ -364,10 +365,22 @@ class Batcher:
             if not backlog.is_open:
                 backlog.index = core.next_index(partition)
                 self._open.append(backlog)
+            if new.append.marks:
+                self._join_skipped(backlog, context)
             backlog.join(new, context, size)
             self._responder.pending_count += 1
         else:
             self._reject_or_retry(context, refusal)
+
+    def _join_skipped(self, backlog: PendingAppends, context: RequestContext) -> None:
+        """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""
+        request = context.request
+        assert isinstance(request, AppendRequest)
+        for hollow in skipped_versions(request, backlog.view):
+            unawaited = RequestContext(request, context.partition, context.started_us, 0, False, _discard)
+            unawaited.reply = None
+            backlog.join(hollow, unawaited, size_in_record(hollow))
+            self._responder.pending_count += 1
 
     def _propose_with_time(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
         """Propose an append that brings its own timestamp. It needs an entry for itself."""
@@ -377,7 +390,9 @@ class Batcher:
             self._retry(context)
             return
         timestamp_us, newest_us = request.marks[-1].position, self._core.last_timestamp_us(partition)
-        if not max(newest_us, 1) <= timestamp_us <= self._timestamp_us:
+        if timestamp_us < newest_us and request.parts[0].stream.startswith(DELETIONS):
+            timestamp_us = newest_us  # an export lists its deletions after its events
+        elif not max(newest_us, 1) <= timestamp_us <= self._timestamp_us:
             self._responder.refuse(context, _out_of_order(partition, timestamp_us, newest_us))
             return
         self._join(backlog, new, context)
@@ -457,6 +472,10 @@ class Batcher:
             self._responder.refuse(context, error)
         else:
             self._retry(context)
+
+
+def _discard(outcome: object) -> None:
+    """The reply of a request that nobody waits for."""
 
 
 def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:

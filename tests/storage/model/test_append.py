@@ -17,11 +17,13 @@ from allsource.storage.model.append import (
     append_part,
     check_append,
     check_append_in_steps,
+    deletion_request,
     partition_of_append,
     result_of,
     result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
+from allsource.storage.model.deletions import SKIP_MAX, Deletion
 from allsource.storage.model.entry import Mark, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import (
     Corrupt,
@@ -372,6 +374,21 @@ def test_known_ids_with_other_content_are_a_conflict() -> None:
         assert conflict.message.startswith(
             "the event ids of this append are already stored in partition 0, position 5, with other content"
         )
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        Deletion("erase", "s", skip_to=5),
+        Deletion("truncate", "s", before=3, skip_to=5),
+        Deletion("truncate", "s", before=3, deleted_at=3),
+        Deletion("delete", "s", deleted_at=1),
+        Deletion("delete", "s", skip_to=SKIP_MAX + 1),
+    ],
+)
+def test_a_deletion_skips_only_versions_that_it_deletes(command: Deletion) -> None:
+    with pytest.raises(InvalidRequest):
+        check_append(deletion_request(command, bytes(16), 1), Limits())
 
 
 def test_a_retry_of_a_corrupt_append_fails() -> None:

@@ -168,6 +168,15 @@ def test_a_node_keeps_the_released_format_until_it_deletes(postgres_url, storage
     wait_for(postgres_url, FORMAT, DELETED)
 
 
+def test_the_tables_of_a_node_follow_skipped_versions(postgres_url, storage):
+    writer = Writer(storage)
+    for last in (10**9, 10**12):
+        writer.remove(deletions.Deletion("truncate", A, before=last + 1, skip_to=last))
+        writer.write(writer.request(A))
+        copied(postgres_url, writer)
+        assert sql(postgres_url, f"SELECT sum(version) FROM events WHERE stream_id = '{A}'") == last + 1
+
+
 def role_for(url):
     """The URL of the schema for a new role that may use its tables, but does not own them."""
     schema = parse_target(url).schema
