@@ -1,7 +1,7 @@
 """Checks that the input of `import` holds whole exports. Pure.
 
-Every section end counts the events before it, and says whether the export continues. So an export is whole
-if all counts are right, and its last line is a section end that does not continue.
+Every section end counts the events and deletions before it, and says whether the export continues. So an
+export is whole if all counts are right, and its last line is a section end that does not continue.
 """
 
 from __future__ import annotations
@@ -23,22 +23,26 @@ class Completeness:
         self.in_export = False
         self.events = 0
         """The number of events in the current export."""
+        self._deletions = 0
         self._is_whole = True
 
     def header(self) -> None:
         """Another export begins."""
         if not self._is_whole:
             raise _cut_off("another export begins here, but the previous one")
-        self.in_export, self.events, self._is_whole = True, 0, False
+        self.in_export, self.events, self._deletions, self._is_whole = True, 0, 0, False
 
     def event(self, count: int = 1) -> None:
         self.events += count
         self._is_whole = not self.in_export
 
-    def skipped_to(self, end: SectionEnd) -> None:
-        """The lines up to this one were checked by an earlier import."""
-        self.events = end.count
-        self.section_end(end)
+    def deletion(self) -> None:
+        self._deletions += 1
+        self._is_whole = not self.in_export
+
+    def agrees_with(self, end: SectionEnd) -> bool:
+        """Whether no line before this one is missing."""
+        return (end.count, end.deletions) == (self.events, self._deletions)
 
     def section_end(self, end: SectionEnd) -> None:
         if not self.in_export:
@@ -50,6 +54,11 @@ class Completeness:
             raise LinesMissing(
                 f"the export had {end.count:,} events up to this line, but the input has {self.events:,}."
                 f" If you removed or added lines on purpose, {_PARTIAL}"
+            )
+        if end.deletions != self._deletions:
+            raise LinesMissing(
+                f"the export's deletion lines up to this one number {end.deletions:,}, but the input has"
+                f" {self._deletions:,}. If you removed or added lines on purpose, {_PARTIAL}"
             )
         self._is_whole = not end.continues
 

@@ -26,8 +26,9 @@ from allsource.cli.event_fields import (
     string_in,
 )
 from allsource.cli.records import Place, Record
+from allsource.cli.transfer.deletions import Removal
 from allsource.cli.transfer.foreign import FieldNames, time_in
-from allsource.cli.transfer.lines import Stored, event_lines_in
+from allsource.cli.transfer.lines import Stored, deletion_in_line, event_lines_in
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
@@ -122,9 +123,20 @@ class EventReader:
             lines.events,
             places,
             map(times.get, lines.timestamps),
+            repeat(b""),
             strict=False,
         )
         return list(map(new_tuple, repeat(Stored), rows))
+
+    def read_deletion(self, record: Record, fields: Fields) -> Removal:
+        """The removal in a deletion line. Raises `InvalidRequest`."""
+        deleted = deletion_in_line(record.text)
+        return Removal(deleted.stream, deleted, record.place, self._time_in(fields, "timestamp"))
+
+    def is_deletion(self, fields: Fields, *, in_export: bool) -> bool:
+        """Whether an object is a deletion line."""
+        is_foreign = self._names is not None and not in_export
+        return "deletion" in fields and not is_foreign and fields.keys() <= {"deletion", "timestamp"}
 
     def _time_in(self, fields: Fields, key: str) -> int:
         return time_in(fields, key) if self._keep_times else 0

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -19,6 +19,8 @@ from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.lines import (
+    DeletionCursor,
+    DeletionLine,
     Header,
     SectionEnd,
     founding_digest,
@@ -26,7 +28,8 @@ from allsource.cli.transfer.lines import (
     new_export_id,
     other_bytes,
 )
-from allsource.cli.transfer.progress import ProgressLine, reporting_outages
+from allsource.cli.transfer.progress import ProgressLine, counted, reporting_outages
+from allsource.cli.transfer.records import DeletionRecord, read_records
 from allsource.cli.transfer.sections import (
     COMPRESSED,
     PlainSink,
@@ -38,9 +41,10 @@ from allsource.cli.transfer.sections import (
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event, StoredBatch, Subscription
+from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
-from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.partition import OWN, is_unlisted, tag_of
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
@@ -90,10 +94,10 @@ def export(
     exported as separate events.
 
     If FILE already contains an export, the command resumes where that export ended or was interrupted. Run
-    it again with the same options to add new events.
+    it again with the same options to add new events and new deletions.
 
     --format parquet writes one directory for each day, for DuckDB, Polars or Spark. It needs the extra
-    `parquet`.
+    `parquet`. The deletions are in FILE.deletions.parquet.
     """
     _check_destination(file, form)
     given = {"prefix": prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
@@ -114,14 +118,23 @@ def export(
             **error.details,
         ) from error
     except KeyboardInterrupt:
-        note(f"interrupted after {command.progress.events:,} events")
+        note(f"interrupted after {command.written:,} events")
         if str(file) != "-" and file.exists():
             note(f"{place} is intact up to that point; run the same command to resume")
         raise
-    note(f"{command.progress.events:,} events exported to {place}")
-    if command.deleted:
-        note(f"{command.deleted:,} events were deleted before the export reached them")
+    note(f"{command.written:,} events exported to {place}")
+    if command.deleted:  # scavenging makes it unknown whether a deleted event was selected
+        note(f"up to {counted(command.deleted, 'event was', 'events were')} deleted before the export")
+    if command.deleted_from:
+        place = place if form == "jsonl" else str(deletions_path(file))
+        note(f"deletions of {counted(len(command.deleted_from), 'stream')} exported to {place}")
     return 0
+
+
+def deletions_path(directory: Path) -> Path:
+    """The file for the deletions of a Parquet export. Inside it, query engines would take it for events."""
+    named = directory if directory.name not in ("", "..") else directory.resolve()
+    return named.parent / f"{named.name}.deletions.parquet"
 
 
 def _check_destination(file: Path, form: str) -> None:
@@ -175,12 +188,19 @@ class Export:
     def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
         self.progress = ProgressLine("exported")
         self.deleted = 0
-        """How many events were deleted before the export reached them."""
+        """An upper bound for the events that were deleted before the export reached them."""
+        self.written = 0
+        """How many events this run has written."""
+        self.deleted_from: set[str] = set()
+        """The streams whose deletions this run has written."""
         self._selection = selection
         self._start = start
         self._what = what
         self._count = 0
         """The number of events in the file, including earlier runs."""
+        self._deletions = 0
+        """The same for deletion lines."""
+        self._deletion_cursor: DeletionCursor = {}
 
     async def run(self, target: Target, path: Path) -> None:
         async with target.connect() as client:
@@ -196,14 +216,13 @@ class Export:
                     return
                 self._check_same(path, found.header, header)
                 async with subscribed(client, self._selection, after=found.mark.after) as events:
-                    self._count = found.mark.count
+                    self._count, self._deletions = found.mark.count, found.mark.deletions
+                    self._deletion_cursor = dict(found.mark.deletion_cursor)
                     sink = ResumedSink(path, file, found.size)
-                    if found.mark.continues and not now.missing(events.cursor):
-                        sink.end_section(SectionEnd.at(events.cursor, self._count, continues=False))
-                    await self._write(events, now, sink)
+                    await self._write(client, header, events, now, sink, is_open=found.mark.continues)
 
     async def run_parquet(self, target: Target, path: Path) -> None:
-        from allsource.cli.transfer.parquet import Dataset
+        from allsource.cli.transfer.parquet import Dataset, write_deletions
 
         async with target.connect() as client:
             now = await EndPositions.of(client, self._selection)
@@ -222,9 +241,22 @@ class Export:
                             async for exported, cursor in self._batches(events, now):
                                 if dataset.add(exported):
                                     await asyncio.to_thread(dataset.end_section, header, cursor)
+                                    self.written = self.progress.events
                     finally:
                         self.progress.end()
                     await asyncio.to_thread(dataset.end_section, header, cursor)
+                    self.written = self.progress.events
+                states = {
+                    record.stream: record.state
+                    async for _, records in self._new_deletions(client, header.partitions)
+                    for record in records
+                }
+                try:
+                    await asyncio.to_thread(write_deletions, deletions_path(path), states)
+                except OSError as error:
+                    note(f"allsource: deletions are not exported: {deletions_path(path)}: {error.strerror}")
+                else:
+                    self.deleted_from = set(states)
 
     @contextmanager
     def _opened(self, path: Path) -> Iterator[BinaryIO]:
@@ -244,15 +276,16 @@ class Export:
     async def _start_new(self, client: Client, now: EndPositions, header: Header, sink: Sink) -> None:
         async with subscribed(client, self._selection, start=self._start) as events:
             sink.write(other_bytes(header))
-            sink.end_section(SectionEnd.at(events.cursor, 0, continues=now.missing(events.cursor) > 0))
-            await self._write(events, now, sink)
+            if now.missing(events.cursor):
+                sink.end_section(self._section_end(events.cursor, continues=True))
+            await self._write(client, header, events, now, sink, is_open=True)
 
     def _check_same(self, path: Path, found: Header, header: Header) -> None:
         """Raise `InvalidRequest` unless this run continues the export in the file."""
         foundings = {founding_digest(found.export), founding_digest(header.export)} - {""}
         if found.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
-        if found.events != msgspec.to_builtins(self._what):
+        if found.events != msgspec.json.decode(msgspec.json.encode(self._what)):
             raise InvalidRequest(
                 f"{path} was exported with {_options(found.events)}, but this command has"
                 f" {_options(self._what)}: use the same options or another file"
@@ -261,8 +294,6 @@ class Export:
     async def _header(self, client: Client) -> Header:
         view = await client.cluster()
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
-        with suppress(AccessDenied):  # `import` then finds the missing versions itself
-            whole = whole and not await client.list_streams(prefix=DELETIONS, limit=1)
         return Header(
             export=new_export_id(view.get("founding_id", "")),
             cluster_id=view["cluster_id"],
@@ -274,11 +305,11 @@ class Export:
     async def _batches(
         self, events: Subscription, now: EndPositions
     ) -> AsyncIterator[tuple[list[Event], str]]:
-        """Yield the events up to `now`, except those of consumer groups, and each batch's cursor."""
+        """Yield the events up to `now`, except those of system streams, and each batch's cursor."""
         if not (total := now.missing(events.cursor)):
             return
         async for batch in events.batches():
-            exported = [event for event in batch.events if not is_group_event(event.stream, event.type)]
+            exported = [event for event in batch.events if not _is_system_event(event)]
             missing = now.missing(batch.cursor)
             self.deleted += batch.deleted
             self.progress.passed(len(exported), 1 - missing / total)
@@ -286,25 +317,96 @@ class Export:
             if not missing:
                 return
 
-    async def _write(self, events: Subscription, now: EndPositions, sink: Sink) -> None:
-        """Write the events up to `now`. On cancellation, the events written so far are kept."""
+    async def _new_deletions(
+        self, client: Client, partitions: int
+    ) -> AsyncIterator[tuple[int, list[DeletionRecord]]]:
+        """Yield the records of the selected streams that the export lacks, for each partition that has
+        any. Raises `HistoryChanged` if the cluster has lost one that the export holds."""
+        selection = self._selection
+        for _, partition, _ in selection.tracks(partitions):
+            version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
+            try:
+                records, newest = await read_records(client, partition, partitions, version)
+            except AccessDenied:
+                note(
+                    "allsource: deletions are not exported: this user can read them only on upgraded nodes"
+                )
+                return
+            if newest < version or any(
+                one.version == version and one.timestamp_us != timestamp_us for one in records
+            ):
+                raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
+            if new := [
+                one
+                for one in records
+                if one.version > version
+                and one.stream.startswith(selection.prefix)
+                and selection.tag in ("", tag_of(one.stream))
+            ]:
+                yield partition, new
+
+    async def _write(
+        self,
+        client: Client,
+        header: Header,
+        events: Subscription,
+        now: EndPositions,
+        sink: Sink,
+        *,
+        is_open: bool,
+    ) -> None:
+        """Write the events up to `now`, and then the deletions, which so explain every missing event.
+        `is_open`: the file lacks its closing line. On cancellation, the lines written so far are kept."""
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
+
+        def write(text: bytes, *, is_last: bool = False) -> None:
+            nonlocal size, ends, is_open
+            if text:
+                sink.write(text)
+            size, is_open = size + len(text), True
+            if not is_last and (size >= SECTION_BYTES or time.monotonic() >= ends):
+                sink.end_section(self._section_end(cursor, continues=True))
+                size, ends = 0, time.monotonic() + SECTION_S
+
         try:
             async with reporting_outages(events):
                 async for exported, cursor in self._batches(events, now):
-                    if text := lines_of(StoredBatch.of_events(exported)):
-                        sink.write(text)
-                    size += len(text)
+                    text = lines_of(StoredBatch.of_events(exported))
                     self._count += len(exported)
-                    continues = now.missing(cursor) > 0
-                    if size >= SECTION_BYTES or time.monotonic() >= ends or not continues:
-                        sink.end_section(SectionEnd.at(cursor, self._count, continues=continues))
-                        size, ends = 0, time.monotonic() + SECTION_S
+                    self.written += len(exported)
+                    write(text, is_last=not now.missing(cursor))
+            async for partition, records in self._new_deletions(client, header.partitions):
+                lines = [DeletionLine.of(one.stream, one.state, one.timestamp_us) for one in records]
+                self._deletions += len(lines)
+                self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
+                self.deleted_from.update(one.stream for one in records)
+                write(b"".join(map(other_bytes, lines)))
         except asyncio.CancelledError:
-            sink.end_section(SectionEnd.at(cursor, self._count, continues=now.missing(cursor) > 0))
+            if is_open:
+                sink.end_section(self._section_end(cursor, continues=True))
             raise
         finally:
             self.progress.end()
+        if is_open:
+            sink.end_section(self._section_end(cursor, continues=False))
+
+    def _section_end(self, cursor: str, *, continues: bool) -> SectionEnd:
+        return SectionEnd.at(
+            cursor,
+            self._count,
+            continues=continues,
+            deletions=self._deletions,
+            deletion_cursor=self._deletion_cursor,
+        )
+
+
+def _is_system_event(event: Event) -> bool:
+    """Whether the store wrote the event. A user without the role `ops` gets a placeholder for it."""
+    stream = event.stream
+    if stream[:1] != OWN:
+        return False
+    is_placeholder = stream == HIDDEN_STREAM and not any(event.id)
+    return is_placeholder or is_unlisted(stream) or is_group_event(stream, event.type)
 
 
 def _options(what: dict[str, Any]) -> str:

@@ -15,6 +15,9 @@ An erased event has `"erased":true` and empty data.
 
 `version`, `position` and `timestamp` record where and when the event was originally stored.
 
+A `DeletionLine` says what was removed from a stream so far. Each run of `export` writes these after its
+events. A gap in the versions of a stream therefore comes before the line that explains it.
+
 The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
 The cursor ends in `...` if the export was not finished there.
 """
@@ -34,9 +37,10 @@ from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cli.records import Place
 from allsource.client import EventBatch, InvalidRequest, NewEvent, StoredBatch
+from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.json_text import all_json
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import check_stream_id, tag_of
 from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
@@ -55,7 +59,14 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     events: dict[str, Any]
     """The selection options; empty for all events."""
     whole_streams: bool
-    """Whether every stream in the export starts at its first event and has no gaps."""
+    """Whether the export has every event of its streams that is not deleted. Release 74fe1e89 also wrote
+    false if the cluster had any deletion."""
+
+    @property
+    def has_whole_streams(self) -> bool:
+        """`whole_streams`, whichever release wrote the export."""
+        start = str(self.events.get("from", "start")).lower()
+        return self.whole_streams or (start == "start" and not {"type", "not_type"} & self.events.keys())
 
 
 def new_export_id(founding_id: str) -> str:
@@ -72,16 +83,49 @@ def founding_digest(export_id: str) -> str:
     return export_id[24:] if export_id[14:15] == "8" else ""
 
 
-class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class DeletedVersions(DeletionState, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The state of a stream, with its name."""
+
+    stream: str
+
+
+class DeletionLine(msgspec.Struct, forbid_unknown_fields=True):
+    """A deletion, and its time. It has no key `stream`, by which programs recognize an event."""
+
+    deletion: DeletedVersions
+    timestamp: str = ""
+
+    @classmethod
+    def of(cls, stream: str, state: DeletionState, timestamp_us: int) -> DeletionLine:
+        return cls(DeletedVersions(*msgspec.structs.astuple(state), stream=stream), rfc3339(timestamp_us))
+
+
+DeletionCursor = dict[int, tuple[int, int]]
+"""By partition: the version and the time of the newest deletion record that an export holds."""
+
+
+class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The end of a section."""
 
     cursor: str
     count: int
     """The number of events since the start of the export."""
+    deletions: int = 0
+    """The number of deletion lines since the start. Older releases can read an export without any."""
+    deletion_cursor: DeletionCursor = {}
 
     @classmethod
-    def at(cls, cursor: str, count: int, *, continues: bool) -> SectionEnd:
-        return cls(cursor=cursor + _CONTINUES if continues else cursor, count=count)
+    def at(
+        cls,
+        cursor: str,
+        count: int,
+        *,
+        continues: bool,
+        deletions: int = 0,
+        deletion_cursor: DeletionCursor | None = None,
+    ) -> SectionEnd:
+        cursor += _CONTINUES if continues else ""
+        return cls(cursor=cursor, count=count, deletions=deletions, deletion_cursor=deletion_cursor or {})
 
     @property
     def continues(self) -> bool:
@@ -104,6 +148,8 @@ class Stored(NamedTuple):
     place: Place = Place(0)
     timestamp_us: int = 0
     """The time to store it with; 0 for the time of the import."""
+    copy_id: bytes = b""
+    """The id to store it with, if `--undelete` brings it back."""
 
 
 class _Line(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -136,6 +182,7 @@ class EventLines(NamedTuple):
 
 _header = msgspec.json.Decoder(Header)
 _mark = msgspec.json.Decoder(SectionEnd)
+_deletion = msgspec.json.Decoder(DeletionLine)
 _members = msgspec.json.Decoder(dict[str, Raw])
 _decode_lines = msgspec.json.Decoder(_Line).decode_lines
 _encode = msgspec.json.Encoder().encode
@@ -143,6 +190,9 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 
 EVENT_LINES = re.compile(rb'^((?:\{"id":".*+\n){8,1000}+)', re.MULTILINE)
 """Matches enough lines that are worth passing to `event_lines_in`."""
+_EVENT_START = re.compile(
+    rb'\{"id":"([-0-9a-f]{36})","stream":("(?:[^"\\]++|\\.)*+"),"version":(\d{1,18}),'
+)
 
 
 # -- writing
@@ -201,8 +251,8 @@ def _base64(raw: bytes) -> Raw:
     return Raw(b'"%b"' % base64.b64encode(raw))
 
 
-def other_bytes(line: Header | SectionEnd) -> bytes:
-    """Encode a header or a section end as a line, including the newline."""
+def other_bytes(line: Header | SectionEnd | DeletionLine) -> bytes:
+    """Encode anything but an event as a line, including the newline."""
     return _encode(line) + b"\n"
 
 
@@ -249,6 +299,33 @@ def event_lines_in(text: bytes) -> EventLines | None:
         return None
     streams, versions = [line.stream for line in lines], [line.version for line in lines]
     return EventLines(streams, versions, [line.timestamp for line in lines], events)
+
+
+def event_key_in(line: bytes) -> tuple[str, int, bytes] | None:
+    """The stream, version and id in an event line as `lines_of` writes it; None for another line."""
+    if (start := _EVENT_START.match(line)) is None:
+        return None
+    try:
+        event_id = bytes.fromhex(start[1].replace(b"-", b"").decode())
+        return msgspec.json.decode(start[2], type=str), int(start[3]), event_id
+    except ValueError:
+        return None
+
+
+def deletion_in_line(line: bytes) -> DeletedVersions:
+    """Parse and validate a deletion line. Raises `InvalidRequest`."""
+    try:
+        deleted = _deletion.decode(line).deletion
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the deletion cannot be read: {error}") from None
+    check_stream_id(deleted.stream)
+    last_deleted, erased = deleted.first_version - 1, deleted.erased
+    is_deleted = 0 < deleted.deleted_at == last_deleted
+    if not 0 <= deleted.deleted_at <= last_deleted <= SKIP_MAX or (deleted.forever and not is_deleted):
+        raise InvalidRequest("the deletion's first_version, deleted_at and forever do not agree")
+    if erased != merged(erased) or any(not last_deleted < low <= high for low, high in erased):
+        raise InvalidRequest("the erased versions must be ascending ranges, from first_version on")
+    return deleted
 
 
 def section_end_in(line: bytes) -> SectionEnd | None:

@@ -7,8 +7,14 @@ re-created cluster starts from the beginning.
 Two files can have the same id but different content, if one was copied or truncated by a power cut and both
 were continued. The mark therefore also stores a checksum of the section's last line.
 
+The cluster may have deleted events since they were imported. The lines of streams that have lost events
+are therefore checked again.
+
 Other input, and an export that was filtered or whose keys were reordered, has no mark. Every event is then
 checked against its stream.
+
+In an export of whole streams, a gap in a stream's versions means that the earlier versions were deleted,
+unless somebody removed lines. What follows a gap is stored only when the section's end has confirmed that.
 """
 
 from __future__ import annotations
@@ -32,15 +38,28 @@ from allsource.cli.output import note, say
 from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
+from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.foreign import FieldNames
-from allsource.cli.transfer.lines import EVENT_LINES, Header, Stored, header_in, other_bytes, section_end_in
-from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.lines import (
+    EVENT_LINES,
+    Header,
+    Stored,
+    event_key_in,
+    header_in,
+    other_bytes,
+    section_end_in,
+)
+from allsource.cli.transfer.progress import ProgressLine, counted
 from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
 from allsource.client.limits import limits_of
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.partition import is_reserved, partition_of
+
+_HELD_BYTES_MAX = 1 << 30
+"""The limit for the lines after a gap that wait for a section end. No section is that large."""
 
 
 @click.command("import")
@@ -55,6 +74,12 @@ from allsource.storage.model.partition import partition_of
 @click.option(
     "--partial", is_flag=True, help="Accept an export that was filtered, split or cut on purpose."
 )
+@click.option(
+    "--undelete", is_flag=True, help="Append deleted events again, with new versions and new ids."
+)
+@click.option(
+    "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
+)
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
 @click.option("--stream", metavar="FIELD", help="The field of foreign JSON that names the stream.")
 @click.option("--type", "type_", metavar="FIELD", help="The field of foreign JSON that has the event type.")
@@ -65,6 +90,8 @@ def load(
     behind: bool,
     again: bool,
     partial: bool,
+    undelete: bool,
+    skip_deleted: bool,
     keep_times: bool,
     stream: str | None,
     type_: str | None,
@@ -78,8 +105,13 @@ def load(
     objects of other programs, name their fields with --stream, --type and --time.
 
     Events keep their ids, types, data, metadata and order, and by default get new timestamps. Exported
-    events keep their versions if their stream was empty. The import is idempotent, also without ids: if it
-    was interrupted or the file has grown, run it again.
+    events keep their versions if their stream was empty. The export's deletions are applied, which needs
+    the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
+    grown, run it again.
+
+    Events that the cluster has deleted stay deleted, and the import exits with status 1 unless you pass
+    --skip-deleted. --undelete appends them to the ends of their streams, and prints their new versions. It
+    also spares the events that the file itself deletes, unless it deletes them forever.
 
     The import fails if an export is cut off or lacks lines, unless you pass --partial. It stops at a stream
     that has other events than the export, unless you pass --behind. Other input, and an export that was
@@ -90,16 +122,27 @@ def load(
     if paths and keep_times:
         paths.setdefault("timestamp", "timestamp")
     names, keep_times = FieldNames(paths) if paths else None, keep_times or time is not None
-    command = Import(behind=behind, again=again, partial=partial, keep_times=keep_times, names=names)
+    command = Import(
+        behind=behind,
+        again=again,
+        partial=partial,
+        undelete=undelete,
+        skip_deleted=skip_deleted,
+        keep_times=keep_times,
+        names=names,
+    )
     with _opened(file) as opened:
         try:
             run_loop(command.run(target, opened))
         except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
-            so_far = f" (so far: {command.summary()})" if command.progress.events else ""
+            so_far = f" (so far: {command.summary()})" if command.has_begun else ""
             raise click.ClickException(error.message + so_far) from None
         finally:
             command.progress.end()
+            command.report_versions()
     say(command.summary())
+    if (missing := command.missing()) and not skip_deleted:
+        raise click.ClickException(missing)
     return 0
 
 
@@ -124,6 +167,8 @@ class Import:
         behind: bool,
         again: bool,
         partial: bool = False,
+        undelete: bool = False,
+        skip_deleted: bool = False,
         keep_times: bool = False,
         names: FieldNames | None = None,
     ) -> None:
@@ -131,26 +176,64 @@ class Import:
         self._behind = behind
         self._again = again
         self._partial = partial
+        self._undelete = undelete
+        self._skip_deleted = skip_deleted
         self._reader = EventReader(
             lambda warning: note(f"allsource: {warning}"), names=names, keep_times=keep_times
         )
-        self._uses_marks = not partial and not keep_times
-        """Moving a mark gives its partition the current time."""
+        self._uses_marks = not (partial or keep_times or undelete)
+        """Moving a mark gives its partition the current time, and says that the deletions are applied."""
         self._completeness = Completeness()
         self._part: _Part | None = None
-        self._new = 0
-        self._known = 0
-        """The number of events that were imported earlier."""
+        self._storings: list[Storing] = []
+        self._passed = 0
+        """How many events were not checked, because they were imported earlier."""
         self._last_line = 0
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether there is anything to report."""
+        return bool(self.progress.events or any(one.removed_from for one in self._storings))
 
     def summary(self) -> str:
         """What was done."""
-        words = [f"{self._new:,} events imported"]
-        if self._known:
-            words.append(f"{self._known:,} were there already")
+        storings = self._storings
+        words = [f"{sum(one.new for one in storings):,} events imported"]
+        if undeleted := sum(map(_undeleted, storings)):
+            words.append(f"{undeleted:,} undeleted")
+        if known := self._passed + sum(one.known for one in storings):
+            words.append(f"{known:,} were there already")
+        if deleted := sum(one.deleted.skipped for one in storings):
+            words.append(f"{deleted:,} skipped because the cluster has deleted {_them(deleted)}")
         if self._reader.repeated:
             words.append(f"{self._reader.repeated:,} were repeated in the input")
+        if streams := len({stream for one in storings for stream in one.removed_from}):
+            words.append(f"deletions applied to {counted(streams, 'stream')}")
         return ", ".join(words)
+
+    def report_versions(self) -> None:
+        """Say which events have other versions than in the input."""
+        for storing in self._storings:
+            for stream, runs in storing.undeleted.items():
+                for original, version, count in runs:
+                    what = _versions(original, count) if original else counted(count, "event")
+                    say(f"{stream}: {what} undeleted as {_versions(version, count)}")
+        if renumbered := sum(one.renumbered for one in self._storings):
+            note(f"allsource: {counted(renumbered, 'event')} got another version than in the input")
+
+    def missing(self) -> str:
+        """The error if the cluster has deleted events that the input does not delete; else empty."""
+        streams = sorted({stream for one in self._storings for stream in one.deleted.missing})
+        if not streams:
+            return ""
+        others = f" and {counted(len(streams) - 1, 'other stream')}" if len(streams) > 1 else ""
+        remedy = "Pass --undelete to bring them back with new versions, or"
+        if self._undelete:
+            remedy = "A stream that is deleted forever takes no events: pass"
+        return (
+            f"the cluster has deleted events of the input, in stream {streams[0]!r}{others}. {remedy}"
+            " --skip-deleted to accept that"
+        )
 
     async def run(self, target: Target, file: BufferedReader) -> None:
         readable, loop = asyncio.Event(), asyncio.get_running_loop()
@@ -205,7 +288,8 @@ class Import:
         self._completeness.event(len(events))
         self._last_line = events[-1].place.line
         part.size += len(lines)
-        part.events += events
+        for event in events:
+            part.add(event)
         return True
 
     async def _take(self, client: Client, records: Iterator[Record]) -> None:
@@ -236,59 +320,115 @@ class Import:
         except InvalidRequest as error:
             raise InvalidRequest(f"{record.place}: {error.message}") from None
         partitions = len((await client.cluster())["partitions"])
-        whole = header is not None and header.whole_streams and not self._partial
-        part = _Part(header, Storing(client, partitions, whole=whole, behind=self._behind))
+        whole = header is not None and header.has_whole_streams and not self._partial
+        storing = Storing(
+            client,
+            partitions,
+            whole=whole,
+            behind=self._behind,
+            undelete=self._undelete,
+            skip_deleted=self._skip_deleted,
+        )
+        self._storings.append(storing)
+        part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = _ImportMark(client, header.export, partitions)
             part.imported = await part.mark.read(again=self._again)
+            if part.imported and not all(
+                await asyncio.gather(*map(storing.deleted.load, range(partitions)))
+            ):
+                part.mark = part.imported = None  # any stream may have lost events
         return part
 
     def _read(self, record: Record, fields: Fields, part: _Part) -> None:
-        """Add an event or a section end to what is to be stored."""
+        """Add an event, a deletion or a section end to what is to be stored."""
         part.size += len(record.text) + 1
         try:
             if "cursor" in fields and (end := section_end_in(record.text)):
                 if not self._partial:
                     self._completeness.section_end(end)
-                part.ended = _Section.ending(part.size, record.text)
+                part.ended, part.held_from = _Section.ending(part.size, record.text), None
+                return
+            if self._reader.is_deletion(fields, in_export=part.header is not None):
+                part.items.append(part.streams.remove(self._reader.read_deletion(record, fields)))
+                self._completeness.deletion()
                 return
             event = self._reader.read(record, fields, in_export=part.header is not None)
         except InvalidRequest as error:
             if isinstance(error, LinesMissing):  # their versions may have gaps
-                part.events, part.ended = [], None
+                part.items, part.ended = [], None
             raise InvalidRequest(f"{record.place}: {error.message}") from None
         self._completeness.event()
         if event is not None:
-            part.events.append(event)
+            part.add(event)
 
     def _pass_over(self, record: Record, part: _Part, imported: _Section) -> None:
-        """Skip a line that was imported earlier."""
-        part.size += len(record.text) + 1
+        """Skip a line that was imported earlier, unless its stream has lost events."""
+        deleted = part.storing.deleted
+        deleted.imported_lines = record.place.line
+        key = event_key_in(record.text)
+        end = None if key else section_end_in(record.text)
+        if key and deleted.state_of(key[0]) is INTACT and not is_reserved(key[0]):
+            part.size += len(record.text) + 1
+            part.streams.add(*key)
+            part.passed += 1
+            self._completeness.event()
+        elif key or record.text.startswith(b'{"deletion":'):
+            self._read(record, fields_of(record), part)
+        else:
+            part.size += len(record.text) + 1
+            if end is not None and self._completeness.agrees_with(end):
+                part.held_from = None
         if part.size < imported.size:
             return
-        end = section_end_in(record.text)
-        if end is None or _Section.ending(part.size, record.text) != imported:
+        is_same = _Section.ending(part.size, record.text) == imported
+        if end is None or not is_same or not self._completeness.agrees_with(end):
             raise _other_text(record.place.line)
-        self._completeness.skipped_to(end)
-        self._known += end.count
+        self._completeness.section_end(end)
+        self._passed += part.passed
         part.imported = None
 
     async def _store(self) -> None:
-        """Store the events that were read, and then move the mark."""
+        """Store what was read and is not held back, and then move the mark."""
         if (part := self._part) is None:
             return
-        events, ended, storing = part.events, part.ended, part.storing
-        part.events, part.ended = [], None
-        new, known = storing.new, storing.known
+        ready = len(part.items) if part.held_from is None else part.held_from
+        items, ended, storing = part.items[:ready], part.ended, part.storing
+        part.items, part.ended = part.items[ready:], None
+        part.held_from = None if part.held_from is None else 0
+        before = _handled(storing)
         try:
-            await storing.store(events)
+            await storing.store(items)
         finally:
-            self._new += storing.new - new
-            self._known += storing.known - known
-            self.progress.events += storing.new - new + storing.known - known
-        if part.mark is not None and ended is not None:
+            self.progress.events += _handled(storing) - before
+        if (
+            part.mark is not None
+            and ended is not None
+            and (self._skip_deleted or not storing.deleted.missing)
+        ):
             await part.mark.move(ended)
+        if part.held_from is not None and part.size - part.held_at > _HELD_BYTES_MAX:
+            raise InvalidRequest(
+                f"line {self._last_line}: the export lacks its cursor lines. If you removed them on"
+                " purpose, pass --partial"
+            )
+
+
+def _undeleted(storing: Storing) -> int:
+    return sum(run.events for runs in storing.undeleted.values() for run in runs)
+
+
+def _handled(storing: Storing) -> int:
+    return storing.new + storing.known + _undeleted(storing)
+
+
+def _them(count: int) -> str:
+    return "it" if count == 1 else "them"
+
+
+def _versions(first: int, count: int) -> str:
+    return f"version {first}" if count == 1 else f"versions {first}-{first + count - 1}"
 
 
 def _taken(source: ReadAhead, splitter: Splitter) -> bytes | None:
@@ -304,15 +444,34 @@ class _Part:
 
     header: Header | None
     storing: Storing
+    streams: InputStreams
+    whole: bool
     mark: _ImportMark | None = None
     imported: _Section | None = None
     """The last section that was imported earlier; None once the reader has passed it."""
+    passed: int = 0
+    """How many events were skipped on the way there."""
     size: int = 0
     """The bytes that were read, counting one line break per record."""
-    events: list[Stored] = field(default_factory=list)
-    """The events that were read but not yet stored."""
+    items: list[Stored | Removal] = field(default_factory=list)
+    """What was read but not yet stored."""
     ended: _Section | None = None
     """The last section that ended among them."""
+    held_from: int | None = None
+    """The index of the first gap among them that no section end has confirmed."""
+    held_at: int = 0
+    """The `size` at that gap."""
+
+    def add(self, one: Stored) -> None:
+        """Add an event, after the truncation that a gap before it implies."""
+        if self.whole and self.streams.skips(one.stream, one.version):
+            if self.held_from is None:
+                self.held_from, self.held_at = len(self.items), self.size
+            gap = Removal(one.stream, DeletionState(one.version), one.place, one.timestamp_us, True)
+            self.items.append(self.streams.remove(gap))
+        if one.version:
+            self.streams.add(one.stream, one.version, one.event.id)
+        self.items.append(one)
 
 
 class _Section(NamedTuple):

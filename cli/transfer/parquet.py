@@ -5,13 +5,15 @@ directory has no other files, because query engines would try to read them. Inst
 holds the cursor after its section and the number of the section's files. A section that lacks a file was
 interrupted: it is removed, and exported again.
 
+Events that are deleted later stay in the files. A file beside the directory says which those are.
+
 This module needs pyarrow, so it is imported only for `--format parquet`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
@@ -23,6 +25,7 @@ import pyarrow.parquet as pq
 from allsource.cli.transfer.lines import Header, uuid_texts
 from allsource.client import Event, InvalidRequest, StoredBatch
 from allsource.storage.files.durable import fsync, fsync_directory
+from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.events import JSON
 from allsource.storage.model.json_text import all_json, is_json
 from allsource.storage.model.partition import tag_of
@@ -53,6 +56,17 @@ SCHEMA = pa.schema(
         ("position", pa.int64()),
         ("tag", pa.string()),
         ("tag_number", pa.int64()),
+    ]
+)
+
+
+DELETIONS_SCHEMA = pa.schema(
+    [
+        ("stream", pa.string()),
+        ("first_version", pa.int64()),
+        ("deleted_at", pa.int64()),
+        ("forever", pa.bool_()),
+        ("erased", pa.list_(pa.list_(pa.int64()))),
     ]
 )
 
@@ -121,14 +135,25 @@ class Dataset:
         self.last, self._events, self._size = section, [], 0
 
     def _write(self, table: pa.Table, section: Section, path: Path) -> None:
-        unfinished = self._directory / _UNFINISHED
         table = table.replace_schema_metadata({_KEY: msgspec.json.encode(section)})
-        with unfinished.open("wb") as file:
-            pq.write_table(table, file, row_group_size=_ROW_GROUP_EVENTS, compression="zstd")
-            file.flush()
-            fsync(file.fileno())
-        unfinished.replace(path)
-        fsync_directory(path.parent)
+        _write_atomically(table, self._directory / _UNFINISHED, path)
+
+
+def write_deletions(path: Path, states: Mapping[str, DeletionState]) -> None:
+    """Replace the file with one row for each stream. Without any deletion, no file is created."""
+    if states or path.exists():
+        rows = [{"stream": stream, **msgspec.structs.asdict(states[stream])} for stream in sorted(states)]
+        table = pa.Table.from_pylist(rows, schema=DELETIONS_SCHEMA)
+        _write_atomically(table, path.with_name(f".{path.name}{_UNFINISHED}"), path)
+
+
+def _write_atomically(table: pa.Table, unfinished: Path, path: Path) -> None:
+    with unfinished.open("wb") as file:
+        pq.write_table(table, file, row_group_size=_ROW_GROUP_EVENTS, compression="zstd")
+        file.flush()
+        fsync(file.fileno())
+    unfinished.replace(path)
+    fsync_directory(path.parent)
 
 
 def _section_in(path: Path) -> Section:

@@ -17,6 +17,11 @@ OUTAGE_REPORT_S = 2.0
 """An error is reported only if it lasts this long. A failover takes less."""
 
 
+def counted(count: int, singular: str, plural: str = "") -> str:
+    """The count with its noun."""
+    return f"{count:,} {singular if count == 1 else plural or singular + 's'}"
+
+
 class ProgressLine:
     """Counts events and shows the count: in place on a terminal, otherwise as occasional lines. `doing` is
     the verb, such as "exported", and `things` says what is counted."""

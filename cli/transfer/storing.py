@@ -8,32 +8,38 @@ events:
 
 - in an export of whole streams, versions are known, so this raises `StreamMismatch` unless `behind` is set;
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
+
+`deleted` sorts out the events that the cluster has deleted, and `deletions` applies those of the input.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
-from typing import NamedTuple, ParamSpec, TypeVar
+from typing import NamedTuple
 
 from allsource.cli.output import note
+from allsource.cli.transfer.deleted import DeletedEvents
+from allsource.cli.transfer.deletions import Removal, Removing
+from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
 from allsource.cli.transfer.lines import Stored
 from allsource.client import (
     AccessDenied,
+    AppendResult,
     Client,
     Event,
     EventIdConflict,
     InvalidRequest,
     NewEvent,
     NotFound,
-    OutcomeUnknown,
-    Unavailable,
+    StreamDeleted,
     WrongExpectedVersion,
 )
 from allsource.storage.model.errors import Rejected
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import is_reserved, partition_of
 from allsource.storage.model.times import as_datetime, rfc3339
 
@@ -44,17 +50,15 @@ PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
-CALL_S = 30.0
-"""The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
-_PAUSE_S = 0.5
 _ONLY_MISSING = "to append the missing events, import only their lines"
 
-_Answer = TypeVar("_Answer")
-_Arguments = ParamSpec("_Arguments")
 
+class Undeleted(NamedTuple):
+    """Consecutive events that came back: their first version in the input (or 0), and their first now."""
 
-class StreamMismatch(InvalidRequest):
-    """A stream has other events than the file."""
+    original: int
+    version: int
+    events: int
 
 
 class _Existing(NamedTuple):
@@ -65,11 +69,33 @@ class _Existing(NamedTuple):
 
 
 class Storing:
-    """Appends imported events. `new` counts those stored now, and `known` those that already existed."""
+    """Appends imported events, and applies imported deletions."""
 
-    def __init__(self, client: Client, partitions: int, *, whole: bool, behind: bool) -> None:
+    def __init__(
+        self,
+        client: Client,
+        partitions: int,
+        *,
+        whole: bool,
+        behind: bool,
+        undelete: bool = False,
+        skip_deleted: bool = False,
+    ) -> None:
         self.new = 0
-        self.known = 0
+        """How many events were stored now, without the `undeleted` ones."""
+        self.renumbered = 0
+        """How many of those have another version than in the input."""
+        self.undeleted: dict[str, list[Undeleted]] = {}
+        self.removed_from: set[str] = set()
+        """The streams that the input's deletions have changed."""
+        self.renumbers = behind or undelete or not whole
+        """Whether events may be stored at other versions than in the input."""
+        self._destination = destination = Destination(client, partitions)
+        self.deleted = DeletedEvents(
+            destination, by_version=whole and not behind, undelete=undelete, skip_deleted=skip_deleted
+        )
+        self._removing = Removing(destination, whole=whole, renumbers=self.renumbers, undelete=undelete)
+        self._known = 0
         self._client = client
         self._partitions = partitions
         self._whole = whole
@@ -82,21 +108,28 @@ class Storing:
         self._reserved: dict[str, str] = {}
         self._latest: dict[int, Stored] = {}
         """By partition, the last event that brought its own time."""
-        self._waits = False
 
-    async def store(self, events: Iterable[Stored]) -> None:
-        """Store the events durably. Raises `StreamMismatch`, or the cluster's error for an event, with its
-        line. Of several errors, it raises the one on the earliest line."""
-        by_partition: dict[int, list[Stored]] = {}
-        for one in events:
+    @property
+    def known(self) -> int:
+        """How many events the cluster had already."""
+        return self._known + self.deleted.present
+
+    async def store(self, items: Iterable[Stored | Removal]) -> None:
+        """Store the events and deletions durably. Raises `StreamMismatch`, or the cluster's error for one,
+        with its line. Of several errors, it raises the one on the earliest line."""
+        by_partition: dict[int, list[Stored | Removal]] = {}
+        for one in items:
             if is_reserved(one.stream):
                 one = one._replace(stream=await self._name_for_reserved(one.stream))
             partition = partition_of(one.stream, self._partitions)
-            if one.timestamp_us:
+            if one.timestamp_us and isinstance(one, Stored):
                 self._check_time(partition, one)
+            elif one.timestamp_us and isinstance(one, Removal) and not one.is_inferred:
+                # The export read it after its last event, and the next run's events may be older.
+                one = one._replace(timestamp_us=self._latest.get(partition, one).timestamp_us)
             by_partition.setdefault(partition, []).append(one)
         done = await asyncio.gather(
-            *map(self._store_partition, by_partition.values()), return_exceptions=True
+            *map(self._store_partition, by_partition, by_partition.values()), return_exceptions=True
         )
         if errors := [error for error in done if error is not None]:
             raise min(errors, key=lambda error: getattr(error, "details", {}).get("line", 0))
@@ -110,7 +143,7 @@ class Storing:
                 f" partition {partition}. Times never decrease in a partition: sort the input by time, or"
                 " import it with new times"
             )
-            raise _at_line(one, error)
+            raise at_line(one.place, error)
         self._latest[partition] = one
 
     async def _name_for_reserved(self, stream: str) -> str:
@@ -119,51 +152,96 @@ class Storing:
         if stream not in self._reserved:
             self._reserved[stream] = f"_{stream[1:]}"
             with suppress(NotFound):
-                if (await self._retrying(self._client.stream_info, stream)).partition < self._partitions:
+                if (
+                    await self._destination.retrying(self._client.stream_info, stream)
+                ).partition < self._partitions:
                     self._reserved[stream] = stream
             if self._reserved[stream] != stream:
                 note(f"stream {stream!r} has a reserved name and is imported as {self._reserved[stream]!r}")
         return self._reserved[stream]
 
-    async def _store_partition(self, events: Sequence[Stored]) -> None:
+    async def _store_partition(self, partition: int, items: Sequence[Stored | Removal]) -> None:
+        await self.deleted.load(partition)
+        events: list[Stored] = []
+        for one in items:
+            if isinstance(one, Stored):
+                events.append(one)
+                continue
+            await self._store_events(events)
+            events = []
+            self.deleted.removed(one)
+            if await self._removing.apply(one):
+                self.removed_from.add(one.stream)
+                self._places.pop(one.stream, None)
+                await self.deleted.refresh(partition, [one.stream])
+        await self._store_events(events)
+
+    async def _store_events(self, events: Sequence[Stored]) -> None:
         for some in appends_of(events, whole=self._whole):
-            left = some
+            left = await self.deleted.without_stored(some)
             # A reserved stream refuses an append that expects version 0.
-            if any(is_reserved(one.stream) or self._was_passed(one) for one in some):
-                left = await self._not_there(some)
-                self.known += len(some) - len(left)
+            if any(is_reserved(one.stream) or self._was_passed(one) for one in left):
+                left = await self._not_there(left)
             await self._append(left)
 
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append the missing events, in one request if the size limit allows."""
         while events:
+            parts = self._parts(events)
             try:
                 timestamp = as_datetime(events[0].timestamp_us) if events[0].timestamp_us else None
-                done = await self._retrying(
-                    self._client.append_many, self._parts(events), timestamp=timestamp, timeout_s=CALL_S
+                done = await self._destination.retrying(
+                    self._client.append_many, parts, timestamp=timestamp, timeout_s=CALL_S
                 )
-            except (InvalidRequest, AccessDenied) as error:
+            except (InvalidRequest, AccessDenied, StreamDeleted) as error:
                 events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
-                left = await self._not_there(events)
-                if len(left) == len(events) and isinstance(error, EventIdConflict):
-                    events = await self._append_first_half(events, error)  # an id is in another stream
-                    continue
-                self.known += len(events) - len(left)
-                events = left
+                events = await self._not_there(await self._sorted_again(events))
+                if self._parts(events) == parts:  # it would fail again, as if an id is in another stream
+                    cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
+                    events = await self._append_first_half(events, cause)
             else:
-                for stream in done.streams:
-                    self._remember(stream.stream, stream.last_version)
-                if done.duplicate:
-                    self.known += len(events)
-                else:
-                    self.new += len(events)
+                if done.duplicate and any(one.stream in self.deleted.ends for one in done.streams):
+                    left = await self._sorted_again(events)
+                    if list(left) != list(events):
+                        events = left
+                        continue
+                self._count(events, done)
                 return
+
+    async def _sorted_again(self, events: Sequence[Stored]) -> Sequence[Stored]:
+        partition = partition_of(events[0].stream, self._partitions)
+        await self.deleted.refresh(partition, [one.stream for one in events])
+        return await self.deleted.without_stored(events)
+
+    def _count(self, events: Sequence[Stored], done: AppendResult) -> None:
+        """Account for a successful append."""
+        ends = self.deleted.ends
+        for stream, _, last_version in done.streams:
+            self._remember(stream, last_version)
+            if stream in ends:
+                ends[stream] = max(ends[stream], last_version)
+        if done.duplicate:
+            self._known += len(events)
+            return
+        versions = {stream: first_version - 1 for stream, first_version, _ in done.streams}
+        for one in events:
+            version = versions[one.stream] = versions[one.stream] + 1
+            if not one.copy_id:
+                self.new += 1
+                self.renumbered += one.version not in (0, version)
+                continue
+            runs = self.undeleted.setdefault(one.stream, [])
+            original, first, count = runs[-1] if runs else (0, 0, 0)
+            if (original and original + count, first + count) == (one.version, version):
+                runs[-1] = Undeleted(original, first, count + 1)
+            else:
+                runs.append(Undeleted(one.version, version, 1))
 
     async def _append_first_half(self, events: Sequence[Stored], error: Rejected) -> Sequence[Stored]:
         """Halve a rejected append, until it fits or one event is the cause. Returns the other half."""
         if len(events) == 1:
-            raise _at_line(events[0], error)
+            raise at_line(events[0].place, error)
         half = len(events) // 2
         await self._append(events[:half])
         return events[half:]
@@ -173,17 +251,22 @@ class Storing:
         parts: list[tuple[str, list[NewEvent], int]] = []
         places: dict[str, int] = {}
         for stream, run in groupby(events, key=_stream):
-            first, *others = run
-            before = places[stream] if stream in places else self._before(first)
-            parts.append((stream, [first.event, *[one.event for one in others]], before))
-            places[stream] = before + 1 + len(others)
+            own = list(run)
+            before = places[stream] if stream in places else self._before(own[0])
+            is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
+            new = [
+                new_tuple(NewEvent, (one.copy_id, *one.event[1:])) if one.copy_id else one.event
+                for one in own
+            ]
+            parts.append((stream, new, 0 if is_deleted else before))
+            places[stream] = before + len(own)
         return parts
 
     # -- where a stream's events belong
 
     def _before(self, first: Stored) -> int:
         """The version that the stream should have before its next event is appended."""
-        place = self._places.get(first.stream)
+        place = self.deleted.ends.get(first.stream, self._places.get(first.stream))
         if place is not None:
             return place
         return first.version - 1 if self._whole else 0
@@ -198,24 +281,27 @@ class Storing:
 
     async def _not_there(self, events: Sequence[Stored]) -> list[Stored]:
         """The events that their streams do not have yet. Raises `StreamMismatch`."""
-        events = events[await self._stored_in_order(events) :]
+        unsorted = [one for one in events if one.stream not in self.deleted.ends]
+        in_order = await self._stored_in_order(unsorted) if unsorted else 0
+        there = Counter(one.stream for one in unsorted[:in_order])
         streams: dict[str, list[Stored]] = {}
-        for one in events:
+        for one in unsorted[in_order:]:
             streams.setdefault(one.stream, []).append(one)
-        there: dict[str, int] = {}
         for stream, own in streams.items():
-            there[stream], place = await self._find_existing(own)
+            count, place = await self._find_existing(own)
+            there[stream] += count
             self._remember(stream, place)
         left = []
         for one in events:
             if there[one.stream]:
                 there[one.stream] -= 1
+                self._known += 1
             elif self._was_passed(one):
                 mismatch = StreamMismatch(
                     f"stream {one.stream!r} has this event before one that precedes it in the file;"
                     f" {_ONLY_MISSING}"
                 )
-                raise _at_line(one, mismatch)
+                raise at_line(one.place, mismatch)
             else:
                 left.append(one)
         return left
@@ -224,13 +310,13 @@ class Storing:
         """How many of the first events the partition has in this order, as an earlier run leaves them.
         Reading the partition is far faster than reading many streams that share its log entries."""
         first = events[0]
-        found, _ = await self._read(first.stream, max(self._before(first), 0) + 1, 1)
+        found, _ = await self._destination.read(first.stream, max(self._before(first), 0) + 1, 1)
         if not found or found[0].id != first.event.id:
             return 0
         partition, position, there, before = found[0].partition, found[0].position, 0, -1
         with suppress(AccessDenied):  # the user may read only some streams
             while before < there < len(events):
-                page = await self._retrying(
+                page = await self._destination.retrying(
                     self._client.read_partition,
                     partition,
                     from_position=position,
@@ -269,17 +355,18 @@ class Storing:
                     f" version {events[0].version} or before; pass --behind to append the file's events"
                     " after them, or --partial if you removed lines from the export"
                 )
-                raise _at_line(events[0], mismatch)
+                raise at_line(events[0].place, mismatch)
         return await self._anywhere(events)
 
     async def _at_their_versions(self, events: Sequence[Stored]) -> _Existing | None:
         """Like `_find_existing`, if the stream has these events at their original versions or ends just
         before them; otherwise None."""
         first = events[0].version
-        found, head = await self._read(events[0].stream, first, len(events))
+        found, head = await self._destination.read(events[0].stream, first, len(events))
+        head = head or self.deleted.state_of(events[0].stream).deleted_at
         if head < first:
             return _Existing(0, head) if head == first - 1 else None
-        if any(one.event.id != event.id for one, event in zip(events, found, strict=False)):
+        if not found or any(one.event.id != event.id for one, event in zip(events, found, strict=False)):
             return None
         return _Existing(len(found), found[-1].version)
 
@@ -291,7 +378,7 @@ class Storing:
         seen, limit = self._places.get(stream, 0), len(events)
         numbers = {one.event.id: number for number, one in enumerate(events)}
         while True:
-            found, _ = await self._read(stream, seen + 1, limit)
+            found, head = await self._destination.read(stream, seen + 1, limit)
             limit = min(2 * limit, APPEND_EVENTS_MAX)
             for event in found:
                 seen = event.version
@@ -304,46 +391,11 @@ class Storing:
                         f"stream {stream!r} has the event of {events[numbers[event.id]].place}, but not"
                         f" this earlier one; {_ONLY_MISSING}"
                     )
-                    raise _at_line(events[there], mismatch)
+                    raise at_line(events[there].place, mismatch)
                 else:
                     self._pass(event)
             if not found:
-                return _Existing(there, seen)
-
-    async def _read(self, stream: str, first: int, limit: int) -> tuple[list[Event], int]:
-        """Events of a stream from a version on, and its newest version."""
-        try:
-            page = await self._retrying(
-                self._client.read_stream, stream, from_version=first, limit=limit, timeout_s=CALL_S
-            )
-        except NotFound:
-            return [], 0
-        return page.events, page.current_version
-
-    # -- the cluster
-
-    async def _retrying(
-        self,
-        call: Callable[_Arguments, Awaitable[_Answer]],
-        *given: _Arguments.args,
-        **named: _Arguments.kwargs,
-    ) -> _Answer:
-        """Retry until the cluster responds. An append with an unknown outcome is sent again."""
-        while True:
-            try:
-                answer = await call(*given, **named)
-            except (Unavailable, OutcomeUnknown) as error:
-                if not self._waits:
-                    self._waits = True
-                    note(f"allsource: the cluster is unavailable, retrying: {error.message}")
-                await asyncio.sleep(_PAUSE_S)
-                continue
-            self._waits = False
-            return answer
-
-
-def _at_line(one: Stored, error: Rejected) -> Rejected:
-    return type(error)(f"{one.place}: {error.message}", **error.details, line=one.place.line)
+                return _Existing(there, head)
 
 
 def _stream(one: Stored) -> str:

@@ -127,6 +127,19 @@ def test_deleted_events_are_counted_and_left_out(cli, client):
     assert rows("version") == [(3,)]
 
 
+def test_the_guide_leaves_out_what_was_removed_after_its_export(cli, client, tmp_path):
+    for stream in ("a", "b", "c"):
+        client.append(stream, [NewEvent.json("T", number) for number in range(3)])
+    exported(cli)
+    assert not (tmp_path / "events.deletions.parquet").exists()
+    client.truncate("a", 2)
+    client.erase("a", [3])
+    client.delete("b")
+    assert "deletions of 2 streams" in exported(cli)
+    found = query(fenced(page("guides/analytics"), "sql")[1])
+    assert sorted(found) == [("a", 2, "1"), ("c", 1, "0"), ("c", 2, "1"), ("c", 3, "2")]
+
+
 def test_an_export_with_deletions_can_be_imported(cli, client, capsys, tmp_path):
     over_days(client, 3)
     client.truncate("s", 2)

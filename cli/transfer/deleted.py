@@ -1,0 +1,223 @@
+"""Finds the events of an import that the cluster has deleted, and brings them back for `--undelete`.
+
+A deleted event cannot be read, so other evidence must tell it from a new one. In an export of whole
+streams, that is its version. In other input, it is an earlier import of its line, a later event of the
+input that the stream still has, or its id, which the cluster knows for the deduplication window.
+
+Versions are never reused, and the id would count as a retry. An event therefore comes back as a *copy*: at
+the end of its stream, with an id that is derived from the original one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from allsource.cli.output import note
+from allsource.cli.transfer.deletions import COPY_KEY_BYTES, Removal, copy_key
+from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
+from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.records import read_records
+from allsource.client import (
+    AccessDenied,
+    EventIdConflict,
+    InvalidRequest,
+    StreamDeleted,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.deletions import INTACT, DeletionState
+from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.recent import Recent
+
+IDS_MAX = 1_000_000
+"""About how many ids of stored events are cached. An evicted stream is read again."""
+
+
+class _Content(NamedTuple):
+    """A stream's newest version, and the ids of its events with their possible copy keys."""
+
+    version: int
+    ids: set[bytes]
+
+
+class DeletedEvents:
+    """Sorts the input's events for the streams that have lost their beginning.
+
+    `by_version`: the input has whole streams, and the cluster no other events in them.
+    """
+
+    def __init__(
+        self, destination: Destination, *, by_version: bool, undelete: bool, skip_deleted: bool
+    ) -> None:
+        self.present = 0
+        """How many events `without_stored` has found in their streams."""
+        self.skipped = 0
+        """How many events `without_stored` has found to be deleted."""
+        self.missing: dict[str, int] = {}
+        """By stream, the last skipped version whose absence the user does not expect."""
+        self.imported_lines = 0
+        """The last line that an earlier import has stored."""
+        self.ends: dict[str, int] = {}
+        """The newest version of each stream whose remaining events belong at its end."""
+        self._destination = destination
+        self._by_version = by_version
+        self._undelete = undelete
+        self._skip_deleted = skip_deleted
+        self._states: dict[str, DeletionState] = {}
+        self._record_versions: dict[int, int] = {}
+        self._is_denied = False
+        self._renumbered: set[str] = set()
+        """The streams in which versions no longer identify events."""
+        self._contents: Recent[str, _Content] = Recent(IDS_MAX, lambda content: len(content.ids) + 1)
+        self._deleted_next: dict[str, int] = {}
+        """How many of a stream's next events are deleted, or -1 if they are new."""
+
+    def state_of(self, stream: str) -> DeletionState:
+        """`INTACT` unless the stream had lost events when its partition was last refreshed."""
+        return self._states.get(stream, INTACT)
+
+    async def load(self, partition: int) -> bool:
+        """Read a partition's deletion records, once. Returns False if the user may not."""
+        if partition not in self._record_versions:
+            await self.refresh(partition, ())
+        return not self._is_denied
+
+    async def refresh(self, partition: int, streams: Sequence[str]) -> None:
+        """Read the partition's new deletion records, and forget what was read of these streams."""
+        self._contents.drop(streams)
+        for stream in streams:
+            self.ends.pop(stream, None)
+            if self._deleted_next.get(stream) == -1:
+                del self._deleted_next[stream]
+        destination, known = self._destination, self._record_versions.setdefault(partition, 0)
+        if self._is_denied:
+            return
+        try:
+            records, self._record_versions[partition] = await destination.retrying(
+                read_records, destination.client, partition, destination.partitions, known + 1
+            )
+        except AccessDenied:
+            if not self._is_denied:
+                note(
+                    "allsource: this user cannot see which events are deleted until all nodes are upgraded"
+                )
+            self._is_denied = True
+            return
+        self._states |= {one.stream: one.state for one in records if one.state.first_version > 1}
+
+    def removed(self, removal: Removal) -> None:
+        """The input itself deletes events, so their absence is expected."""
+        if self.missing.get(removal.stream, NUMBER_MAX) < removal.state.first_version:
+            del self.missing[removal.stream]
+        if self._undelete and removal.earlier:  # they stay, so the versions after a gap cannot be kept
+            self._renumbered.add(removal.stream)
+
+    async def without_stored(self, events: Sequence[Stored]) -> Sequence[Stored]:
+        """The events without those that such a stream has or had. For `--undelete`, copies replace the
+        latter. Raises `StreamMismatch`."""
+        if not (self._states or self._renumbered):
+            return events
+        numbers: dict[str, list[int]] = {}
+        for number, one in enumerate(events):
+            if one.stream in self._states or one.stream in self._renumbered:
+                numbers.setdefault(one.stream, []).append(number)
+        left: list[Stored | None] = list(events)
+        for own in numbers.values():
+            for number, outcome in zip(own, await self._sorted([events[at] for at in own]), strict=True):
+                left[number] = outcome
+        return [one for one in left if one is not None]
+
+    async def _sorted(self, events: list[Stored]) -> Sequence[Stored | None]:
+        """What to append for each of these events of one stream."""
+        stream = events[0].stream
+        state = self.state_of(stream)
+        keeps_versions = self._by_version and stream not in self._renumbered
+        if keeps_versions and events[0].version >= state.first_version and stream not in self.missing:
+            return events
+        content = await self._content(stream)
+        are_present = [not content.ids.isdisjoint(_ids_of(one)) for one in events]
+        last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
+        has_copies = self._by_version and any(
+            is_present and one.event.id not in content.ids
+            for one, is_present in zip(events, are_present, strict=True)
+        )
+        if not keeps_versions or has_copies or (self._undelete and events[0].version < state.first_version):
+            self.ends.setdefault(stream, content.version)
+            self._renumbered.add(stream)
+        outcomes: list[Stored | None] = []
+        for at, one in enumerate(events):
+            outcome: Stored | None = one
+            if are_present[at] and (stream in self.ends or one.version < state.first_version):
+                self.present += 1
+                outcome = None
+            elif not one.copy_id and await self._is_deleted(one, state, precedes_present=at < last_present):
+                outcome = self._copy_or_skip(one, state)
+            elif stream in self.missing and content.version == state.deleted_at and not self._skip_deleted:
+                raise at_line(one.place, _would_reopen(stream))
+            outcomes.append(outcome)
+        return outcomes
+
+    async def _content(self, stream: str) -> _Content:
+        content = self._contents[stream]
+        if content is None:
+            head, ids = await self._destination.head(stream), set[bytes]()
+            if head is not None:
+                async for event in self._destination.events(stream, head.first_version, head.version):
+                    ids.update((event.id, event.id[:COPY_KEY_BYTES]))
+            content = _Content(0 if head is None else head.version, ids)
+            self._contents.put(stream, content)
+        return content
+
+    async def _is_deleted(self, one: Stored, state: DeletionState, *, precedes_present: bool) -> bool:
+        """Whether the stream had this event, which it does not have now."""
+        if self._by_version and one.version < state.first_version:
+            return True
+        if state.forever and one.version and not self._by_version:
+            return True  # whatever its version was here
+        if state is INTACT or (self._by_version and one.stream not in self._renumbered):
+            return False
+        if one.place.line <= self.imported_lines or precedes_present:
+            return True
+        count = self._deleted_next.get(one.stream) or await self._deleted_from(one, state)
+        self._deleted_next[one.stream] = count - 1 if count > 0 else -1
+        return count > 0
+
+    async def _deleted_from(self, one: Stored, state: DeletionState) -> int:
+        """Ask by an append that cannot succeed whether this event began a deleted append. Returns how many
+        events of the stream that append has lost."""
+        destination = self._destination
+        try:
+            done = await destination.retrying(
+                destination.client.append, one.stream, one.event, NEVER_MET, timeout_s=CALL_S
+            )
+            _, first, last = done.streams[0]
+        except EventIdConflict as conflict:
+            if "last_version" not in conflict.details:
+                return 0
+            first, last = conflict.details["stored"][0][1], conflict.details["last_version"]
+        except (WrongExpectedVersion, StreamDeleted, InvalidRequest, AccessDenied):
+            return 0  # the real append reports an error with its line
+        return max(0, min(last + 1, state.first_version) - first)
+
+    def _copy_or_skip(self, one: Stored, state: DeletionState) -> Stored | None:
+        if self._undelete and not state.forever:
+            # An earlier copy may be deleted too, and its id would count as a retry.
+            generation = (state.first_version % (1 << 48)).to_bytes(16 - COPY_KEY_BYTES)
+            return one._replace(copy_id=copy_key(one.stream, one.event.id) + generation)
+        self.skipped += 1
+        is_truncated = state.first_version > state.deleted_at + 1
+        if not (is_truncated and one.place.line <= self.imported_lines):  # as by a retention policy
+            self.missing[one.stream] = one.version or NUMBER_MAX
+        return None
+
+
+def _ids_of(one: Stored) -> tuple[bytes, bytes]:
+    return one.event.id, copy_key(one.stream, one.event.id)
+
+
+def _would_reopen(stream: str) -> StreamMismatch:
+    return StreamMismatch(
+        f"stream {stream!r} is deleted in the cluster, and this event would reopen it without the earlier"
+        " events of the input; pass --undelete to bring those back, or --skip-deleted to go on without them"
+    )

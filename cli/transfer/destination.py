@@ -1,0 +1,134 @@
+"""The cluster as `import` uses it. Each call is repeated until the cluster responds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import NamedTuple, ParamSpec, TypeVar
+
+import msgspec
+
+from allsource.cli.output import note
+from allsource.cli.records import Place
+from allsource.client import (
+    Client,
+    Event,
+    InvalidRequest,
+    NotFound,
+    OutcomeUnknown,
+    StreamDeleted,
+    Unavailable,
+)
+from allsource.storage.model.answers import removals_of
+from allsource.storage.model.append import deletion_request, with_time
+from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.errors import Rejected, UpgradeRequired
+from allsource.storage.model.events import new_event_id
+
+CALL_S = 30.0
+"""The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
+_PAUSE_S = 0.5
+_PAGE = 1000
+
+_Answer = TypeVar("_Answer")
+_Arguments = ParamSpec("_Arguments")
+
+
+class StreamMismatch(InvalidRequest):
+    """A stream has other events than the file."""
+
+
+def at_line(place: Place, error: Rejected) -> Rejected:
+    """The same error with the line that caused it."""
+    kind = StreamMismatch if isinstance(error, StreamDeleted) else type(error)
+    return kind(f"{place}: {error.message}", **error.details, line=place.line)
+
+
+class Head(NamedTuple):
+    """A stream's metadata, also if it is deleted or has never existed."""
+
+    version: int
+    first_version: int
+    deleted_at: int = 0
+    """The version, if the stream is deleted now."""
+    is_truncated: bool = False
+    erased: int = 0
+
+    @property
+    def has_events(self) -> bool:
+        return self.first_version <= self.version
+
+
+class Destination:
+    """A cluster with this number of `partitions`."""
+
+    def __init__(self, client: Client, partitions: int) -> None:
+        self.client = client
+        self.partitions = partitions
+        self._waits = False
+
+    async def head(self, stream: str) -> Head | None:
+        """None if the stream is deleted forever."""
+        try:
+            info = await self.retrying(self.client.stream_info, stream, timeout_s=CALL_S)
+        except StreamDeleted:
+            return None
+        except NotFound as error:
+            version = error.details.get("deleted_at", 0)
+            return Head(version, version + 1, version)
+        first_version, is_truncated, erased = removals_of(info)
+        return Head(info.current_version, first_version, 0, is_truncated, erased)
+
+    async def read(self, stream: str, first: int, limit: int) -> tuple[list[Event], int]:
+        """Events of a stream from a version on, and its newest version, which is 0 if it is deleted."""
+        try:
+            page = await self.retrying(
+                self.client.read_stream, stream, from_version=first, limit=limit, timeout_s=CALL_S
+            )
+        except (NotFound, StreamDeleted):
+            return [], 0
+        return page.events, page.current_version
+
+    async def events(self, stream: str, first: int, last: int) -> AsyncIterator[Event]:
+        """The events that a stream has between these versions, inclusive."""
+        while first <= last:
+            found, _ = await self.read(stream, first, min(_PAGE, last + 1 - first))
+            first = found[-1].version + 1 if found else last + 1
+            for event in found:
+                if event.version <= last:
+                    yield event
+
+    async def remove(self, command: Deletion, head: Head, timestamp_us: int) -> None:
+        """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`."""
+        command = msgspec.structs.replace(command, expected=0 if head.deleted_at else head.version)
+        request = deletion_request(command, new_event_id(), self.partitions)
+        if timestamp_us:
+            request = with_time(request, timestamp_us)
+        try:
+            await self.retrying(self.client._append_reserved, request, CALL_S)
+        except InvalidRequest as error:
+            if "unknown field" not in error.message and "reserved for deletion" not in error.message:
+                raise
+            raise UpgradeRequired(
+                f"a node runs a release that cannot import the deletions of stream {command.stream!r};"
+                " upgrade all nodes, and repeat the import"
+            ) from None
+
+    async def retrying(
+        self,
+        call: Callable[_Arguments, Awaitable[_Answer]],
+        *given: _Arguments.args,
+        **named: _Arguments.kwargs,
+    ) -> _Answer:
+        """Retry until the cluster responds. An append with an unknown outcome is sent again."""
+        while True:
+            try:
+                answer = await call(*given, **named)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not self._waits:
+                    self._waits = True
+                    note(f"allsource: the cluster is unavailable, retrying: {error.message}")
+                await asyncio.sleep(_PAUSE_S)
+                continue
+            self._waits = False
+            return answer

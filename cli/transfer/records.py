@@ -1,0 +1,53 @@
+"""Reads a cluster's deletion records, for `export` and `import`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from allsource.client import Client, NotFound
+from allsource.storage.model.deletions import DeletionState, record_of
+from allsource.storage.model.partition import deletions_stream
+
+_PAGE = 1000
+
+
+class DeletionRecord(NamedTuple):
+    """An event of a partition's deletion stream. `state` is that of `stream` after it."""
+
+    version: int
+    timestamp_us: int
+    stream: str
+    state: DeletionState
+
+
+class DeletionRecords(NamedTuple):
+    """Records of one partition, oldest first, and the newest version of its deletion stream."""
+
+    records: list[DeletionRecord]
+    version: int
+
+
+async def read_records(client: Client, partition: int, partitions: int, first: int = 1) -> DeletionRecords:
+    """The newest record of each stream that the user may read, and its erasures, from version `first` on.
+    A later truncation removes an erasure from the state, but `import --undelete` must still know of it.
+
+    Raises `AccessDenied` if a node of release 74fe1e89 or older serves a user without the role `ops`.
+    """
+    name = deletions_stream(partition, partitions)
+    try:
+        start = newest = (await client.stream_info(name)).current_version
+    except NotFound:
+        return DeletionRecords([], 0)
+    records: list[DeletionRecord] = []
+    streams: set[str] = set()
+    while start >= max(first, 1):
+        limit = min(_PAGE, start + 1 - first)
+        page = await client.read_stream(name, from_version=start, limit=limit, backward=True)
+        start = page.next_from
+        for event in page.events:
+            command, state = record_of(event.data, event.metadata)
+            is_superseded = command.stream in streams and command.operation != "erase"
+            if event.version >= first and not is_superseded:
+                streams.add(command.stream)
+                records.append(DeletionRecord(event.version, event.timestamp_us, command.stream, state))
+    return DeletionRecords(records[::-1], newest)

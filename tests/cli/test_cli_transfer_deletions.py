@@ -1,0 +1,439 @@
+"""`export` and `import` keep the versions and the deletions of each stream."""
+
+from __future__ import annotations
+
+import json
+import random
+from contextlib import ExitStack
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from allsource import AccessDenied, BlockingClient, NewEvent, NotFound, RetentionPolicy, StreamDeleted
+from allsource.cli.app import run
+from allsource.storage.model.answers import removals_of
+from allsource.storage.model.partition import deletions_stream
+from allsource.testing.node import MemoryNode
+from tests.node.users import grant, listed, token_of, write_users
+
+
+class Node(MemoryNode):
+    """A node with a deduplication window of the test's choice."""
+
+    window_ms = 86_400_000
+
+    def _settings(self):
+        settings = super()._settings()
+        return replace(
+            settings, scavenge=replace(settings.scavenge, deduplication_window_ms=self.window_ms)
+        )
+
+
+class Cluster:
+    """A node, a client, and the commands with one file."""
+
+    def __init__(self, node, client, directory, capsys):
+        self.node, self.db, self.file, self._capsys = node, client, directory / "events", capsys
+        self.user = ""
+
+    def run(self, *arguments):
+        key = self.file.with_name("key")
+        key.write_text(token_of(self.user).text if self.user else self.node.secret)
+        options = ["--node", self.node.address, "--secret-file", str(key), "--timeout", "60"]
+        status = run([*map(str, arguments), *options])
+        printed = self._capsys.readouterr()
+        return status, (printed.out + printed.err).strip()
+
+    def export(self, *options):
+        status, printed = self.run("export", self.file, *options)
+        assert status == 0, printed
+        return printed
+
+    def load(self, *options, status=0):
+        actual, printed = self.run("import", self.file, *options)
+        assert actual == status, printed
+        return printed
+
+    def add(self, stream, *numbers):
+        self.db.append(stream, [NewEvent.json("T", number) for number in numbers])
+
+    def data(self, stream):
+        return {event.version: event.json() for event in self.db.stream(stream)}
+
+    def state(self, stream):
+        """Everything that a reader can learn of a stream, except times and positions."""
+        try:
+            info = self.db.stream_info(stream)
+        except StreamDeleted:
+            return "forever"
+        except NotFound as error:
+            return error.details.get("deleted_at")
+        events = [(event.version, event.id, event.data) for event in self.db.stream(stream)]
+        return info.current_version, removals_of(info), events
+
+    def verify(self):
+        storage = self.node._node.parts.storage
+        return self.node._thread.wait(_faults(storage))
+
+    def lines(self):
+        return [json.loads(line) for line in self.file.read_text().splitlines()]
+
+    def write(self, lines):
+        self.file.write_text("".join(json.dumps(one, separators=(",", ":")) + "\n" for one in lines))
+
+
+async def _faults(storage):
+    return [fault for partition in range(storage.partition_count) for fault in storage.verify(partition)]
+
+
+@pytest.fixture
+def start(tmp_path, capsys):
+    with ExitStack() as nodes:
+
+        def start(partitions=2, window_ms=Node.window_ms, **users):
+            entries = [listed(name, grants) for name, grants in users.items()]
+            users_file = write_users(tmp_path / "users.yaml", *entries) if users else ""
+            node = Node(partitions=partitions, users_file=users_file)
+            node.window_ms = window_ms
+            nodes.enter_context(node)
+            return Cluster(node, nodes.enter_context(node.blocking_client()), tmp_path, capsys)
+
+        yield start
+
+
+@pytest.fixture
+def source(start):
+    return start()
+
+
+@pytest.fixture
+def target(start):
+    return start(3)
+
+
+def plain(*numbers):
+    return [{"stream": "s", "type": "T", "data": number} for number in numbers]
+
+
+def as_74fe1e89_writes(lines):
+    header, *rest = lines
+    kept = [one for one in rest if "deletion" not in one]
+    old = [{key: one[key] for key in ("cursor", "count")} if "cursor" in one else one for one in kept]
+    return [{**header, "whole_streams": False}, *old]
+
+
+# -- the deletions of the source
+
+
+@pytest.mark.parametrize(
+    ("seed", "exporting", "importing"),
+    [
+        (1, (), ()),
+        (2, (), ("--again",)),
+        (3, ("--tag", "t"), ()),
+        (4, ("--prefix", "{t}"), ("--behind",)),
+        (5, (), ("--keep-times",)),
+    ],
+)
+def test_a_copy_follows_its_source(start, seed, exporting, importing):
+    print(f"seed {seed}")
+    drawn, streams = random.Random(seed), [f"{{t}}{number}" for number in range(6)]
+    source, follower, late = start(), start(window_ms=seed % 2 * 86_400_000), start()
+    source.add("other", 0)
+    for _ in range(8):
+        for stream in drawn.choices(streams, k=10):
+            change(source, stream, drawn)
+        source.export(*exporting)
+        follower.load(*importing)
+        assert list(map(follower.state, streams)) == list(map(source.state, streams))
+    late.load(*importing)
+    for copy in (follower, late):
+        printed = copy.load(*importing)
+        assert (printed.startswith("0 events imported"), "applied" in printed) == (True, False)
+        assert list(map(copy.state, streams)) == list(map(source.state, streams))
+        assert copy.verify() == []
+
+
+def change(cluster, stream, drawn):
+    state, action = cluster.state(stream), drawn.random()
+    if state == "forever":
+        return
+    if not isinstance(state, tuple) or action < 0.5:
+        cluster.add(stream, *range(drawn.randint(1, 4)))
+    elif action < 0.7:
+        cluster.db.truncate(stream, drawn.randint(1, state[0] + 1))
+    elif action < 0.85:
+        cluster.db.erase(stream, [drawn.randint(1, state[0])])
+    else:
+        cluster.db.delete(stream, forever=action > 0.98)
+
+
+def test_a_billion_truncated_versions_take_no_room_and_reach_no_subscriber(source, target):
+    first = 10**9 + 1
+    source.add("{t}s", 1, 2)
+    source.db.truncate("{t}s", 2)
+    source.export()
+    lines = source.lines()
+    lines[2]["version"] = lines[3]["deletion"]["first_version"] = first
+    source.write(lines)
+    assert target.load() == "1 events imported, deletions applied to 1 stream"
+    info = target.db.stream_info("{t}s")
+    assert (info.first_version, target.data("{t}s")) == (first, {first: 2})
+    (event,) = target.db.scan()
+    assert (event.position, target.db.read_tag("t").events) == (4, [event])
+    for selection in ({}, {"stream": "{t}s"}, {"tag": "t"}):
+        with target.db.subscribe(**selection) as events:
+            assert next(iter(events)) == event
+    assert target.db.append("{t}s", NewEvent.json("T"), first).streams[0].last_version == first + 1
+
+
+def test_a_stream_that_was_deleted_forever_stays_so(source, target):
+    source.add("s", 1)
+    source.db.delete("s", forever=True)
+    assert "deletions of 1 stream exported" in source.export()
+    assert "deletions" not in source.export()
+    target.load("--undelete")
+    assert target.state("s") == "forever"
+
+
+def test_an_export_of_74fe1e89_keeps_its_versions_and_gets_its_deletions_when_continued(source, target):
+    for stream in ("s", "gone"):
+        source.add(stream, 1, 2, 3)
+    source.db.truncate("s", 2)
+    source.export()
+    source.add("s", 4, 5)
+    source.db.truncate("s", 5)
+    source.db.delete("gone")
+    source.export()
+    source.write(as_74fe1e89_writes(source.lines()))
+    target.load()
+    assert (target.state("s"), target.data("gone")) == (source.state("s"), {1: 1, 2: 2, 3: 3})
+    source.export()
+    target.load()
+    assert target.state("gone") == source.state("gone") == 3
+
+
+@pytest.mark.parametrize("removed", ['"version":2', '"deletion":'])
+def test_a_removed_line_is_no_deletion(source, target, removed):
+    source.add("s", 1)
+    source.export()
+    target.load()
+    source.add("s", 2, 3)
+    source.db.erase("s", [3])
+    source.export()
+    source.file.write_text(
+        "".join(one for one in source.file.read_text().splitlines(True) if removed not in one)
+    )
+    assert "--partial" in target.load(status=1)
+    assert target.data("s")[1] == 1
+
+
+@pytest.mark.parametrize("own", [1, 2, 5])
+@pytest.mark.parametrize("first_version", [1, 3, 4])
+def test_the_own_events_of_a_stream_are_neither_merged_nor_deleted(source, target, own, first_version):
+    source.add("s", 1, 2, 3)
+    source.db.truncate("s", first_version)
+    source.export()
+    target.add("s", *["own"] * own)
+    assert "--behind" in target.load(status=1)
+    assert list(target.data("s").values()) == ["own"] * own
+    for _ in range(2):
+        target.load("--behind")
+        assert list(target.data("s").values()) == ["own"] * own + [*range(first_version, 4)]
+
+
+def test_deletions_find_events_that_were_stored_at_other_versions(source, target):
+    for stream in ("s", "merged"):
+        for number in range(1, 7):
+            source.db.append(stream, NewEvent.json("T" if number % 2 else "Other", number))
+    target.add("merged", "own")
+    source.export("--type", "T")
+    assert "4 events got another version" in target.load()
+    for stream in ("s", "merged"):
+        source.db.truncate(stream, 3)
+        source.db.erase(stream, [4, 5])
+    source.export("--type", "T")
+    assert "erased instead" in target.load()
+    assert target.data("s") == {2: 3, 3: None}
+    assert target.data("merged") == {1: "own", 2: None, 3: 3, 4: None}
+    assert target.load() == (
+        "0 events imported, 5 were there already, 1 skipped because the cluster has deleted it"
+    )
+
+
+def test_deletions_keep_the_times_of_later_events_importable(source, target):
+    then = datetime(2020, 1, 1, tzinfo=UTC)
+    for day in range(3):
+        source.db.append_many([("s", NewEvent.json("T", day), "any")], timestamp=then + timedelta(day))
+    source.db.truncate("s", 2)
+    source.export()
+    target.load("--keep-times")
+    assert [event.timestamp for event in target.db.stream("s")] == [
+        then + timedelta(1),
+        then + timedelta(2),
+    ]
+
+
+@pytest.mark.parametrize(
+    "deletion",
+    [
+        {"first_version": 0},
+        {"first_version": 2**62},
+        {"first_version": 2, "deleted_at": 2},
+        {"forever": True},
+        {"erased": [[3, 2]]},
+        {"other": 1},
+    ],
+)
+def test_an_invalid_deletion_names_its_line(target, deletion):
+    target.write([*plain(1), {"deletion": {"stream": "s", **deletion}}])
+    assert "line 2: " in target.load(status=1)
+    assert target.data("s") == {1: 1}
+
+
+# -- the deletions of the target
+
+
+@pytest.mark.parametrize("removal", ["truncate", "delete"])
+def test_new_events_follow_deleted_ones(target, removal):
+    target.add("s", 0)
+    target.db.truncate("s", 2) if removal == "truncate" else target.db.delete("s")
+    target.write(plain(1, 2))
+    assert target.load() == "2 events imported"
+    assert target.load() == "0 events imported, 2 were there already"
+    assert target.data("s") == {2: 1, 3: 2}
+
+
+def test_a_stream_that_is_deleted_forever_stops_the_import(target):
+    target.add("s", 0)
+    target.db.delete("s", forever=True)
+    target.write(plain(1))
+    assert "line 1: stream 's' was deleted forever" in target.load(status=1)
+
+
+@pytest.mark.parametrize("is_export", [True, False])
+@pytest.mark.parametrize("first_version", [3, 4])
+def test_deleted_events_are_not_counted_as_present_and_can_be_undeleted(
+    source, target, is_export, first_version
+):
+    source.add("s", 1, 2, 3)
+    source.export()
+    if not is_export:
+        source.write([one for one in source.lines() if "stream" in one])
+    target.load()
+    target.db.truncate("s", 3) if first_version == 3 else target.db.delete("s")
+    deleted, before = first_version - 1, target.state("s")
+    printed = target.load("--again", status=1)
+    assert f"{deleted} skipped" in printed
+    assert "--undelete" in printed
+    assert ("1 were there already" in printed) == (first_version == 3)
+    assert f"{deleted} skipped" in target.load("--skip-deleted")
+    assert target.state("s") == before
+
+    assert f"s: versions 1-{deleted} undeleted as versions 4-{3 + deleted}" in target.load("--undelete")
+    after = target.state("s")
+    assert list(target.data("s").values()) == [*range(first_version, 4), *range(1, first_version)]
+    for options in (["--undelete"], []):
+        assert target.load(*options) == "0 events imported, 3 were there already"
+        assert target.state("s") == after
+
+    target.db.delete("s")
+    assert "3 undeleted" in target.load("--undelete")
+    assert list(target.data("s").values()) == [1, 2, 3]
+
+
+def test_a_mirror_with_its_own_retention_keeps_importing(source, start):
+    target = start(window_ms=0)
+    source.add("s", 1, 2)
+    source.export()
+    target.load()
+    target.db.truncate("s", 3)
+    source.add("s", 3)
+    source.export()
+    assert target.load() == "1 events imported, 2 skipped because the cluster has deleted them"
+    assert target.data("s") == {3: 3}
+
+
+def test_a_deleted_stream_is_not_reopened_without_its_beginning(source, start):
+    target = start(window_ms=0)
+    source.add("s", 1, 2)
+    source.export()
+    target.load()
+    target.db.delete("s")
+    assert "2 skipped" in target.load(status=1)
+    source.add("s", 3)
+    source.export()
+    assert "--undelete" in target.load(status=1)
+    assert target.state("s") == 2
+    assert "1 event got another version" in target.load("--undelete")
+    assert target.data("s") == {3: 1, 4: 2, 5: 3}
+
+
+@pytest.mark.parametrize("is_same_cluster", [True, False])
+def test_undelete_spares_what_the_file_deletes_but_not_what_it_erases(source, target, is_same_cluster):
+    source.add("s", 1, 2, 3)
+    source.export()
+    source.db.erase("s", [2])
+    source.db.delete("s")
+    source.export()
+    cluster = source if is_same_cluster else target
+    for _ in range(2):
+        cluster.load("--undelete")
+        assert list(cluster.data("s").values()) == [1, None, 3]
+    source.add("s", 4, 5)
+    source.db.truncate("s", source.state("s")[0])
+    source.export()
+    if not is_same_cluster:
+        assert "1 event got another version" in target.load("--undelete")
+        assert target.data("s") == {1: 1, 2: None, 3: 3, 4: 5}
+
+
+# -- users
+
+
+@pytest.mark.parametrize(
+    ("roles", "options", "needed"),
+    [("read append", [], "delete"), ("read append delete", ["--keep-times"], "admin")],
+)
+def test_an_import_deletes_only_what_the_grants_allow(source, start, roles, options, needed):
+    target = start(ada=[grant("consume", *roles.split())])
+    source.add("s", 1, 2)
+    source.export()
+    target.load(*options)
+    source.db.delete("s")
+    source.export()
+    target.user = "ada"
+    assert f"the role {needed}" in target.load(*options, status=1)
+    assert target.data("s") == {1: 1, 2: 2}
+
+
+def test_skipping_versions_needs_the_role_append(source, start):
+    target = start(ada=[grant("read", "delete", "consume")])
+    source.add("s", 1)
+    source.db.delete("s")
+    source.export()
+    target.user = "ada"
+    assert "the role append" in target.load(status=1)
+    assert target.state("s") is None
+
+
+@pytest.mark.parametrize(
+    ("scope", "options", "streams"),
+    [({"tags": "t"}, ["--tag", "t"], ["a{t}"]), ({}, [], ["a{t}", "secret"])],
+)
+def test_a_reader_exports_the_deletions_of_its_streams_and_no_placeholders(start, scope, options, streams):
+    source = start(1, ada=[grant("read", **scope)])
+    source.db.set_retention([RetentionPolicy("metrics-", max_count=9)])
+    for stream in ("a{t}", "secret"):
+        source.add(stream, 1, 2)
+        source.db.truncate(stream, 2)
+    source.user = "ada"
+    source.export(*options)
+    assert [one["stream"] for one in source.lines() if "stream" in one] == streams
+    assert [one["deletion"]["stream"] for one in source.lines() if "deletion" in one] == streams
+    with BlockingClient(source.node.address, secret=token_of("ada").text) as ada:
+        records = ada.read_stream(deletions_stream(0, 1), backward=True).events
+        assert [record.json()["stream"] for record in records] == streams[::-1]
+        with pytest.raises(AccessDenied):
+            ada.read_stream(deletions_stream(0, 1), backward=True, types=["$StreamDeleted"])
