@@ -44,7 +44,7 @@ from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Reco
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
 _APPENDED = f"""
-    SELECT {EVENT_COLUMNS} FROM events
+    SELECT {EVENT_COLUMNS}, ({deleting.HAS_TYPES}) FROM events
     WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
     ORDER BY position
 """
@@ -220,9 +220,10 @@ class Appending:
         request or a batch handler's append has. An append of marks alone has no content."""
         count = sum(part.count for part in self.checked)
         arguments = (self.partition, position, max(count, STREAMS_MAX))
-        events = events_of(await connection.fetch(_APPENDED, *arguments)) if count else []
-        deleted = []
-        if count and (has_types := await connection.fetchval(deleting.HAS_TYPES)) is not None:
+        rows = await connection.fetch(_APPENDED, *arguments) if count else []
+        events, deleted = events_of(row[:-1] for row in rows), []
+        has_types = rows[0][-1] if rows else await connection.fetchval(deleting.HAS_TYPES)
+        if count and has_types is not None:
             statement = _DELETED.format(types="event_types" if has_types else "NULL")
             deleted = await connection.fetch(statement, *arguments)
         parts, content = _parts(position, events, deleted)
