@@ -4,7 +4,8 @@ The indexes hold no sizes, so `PrefixSize` reads each log entry once, and sums t
 of consecutive entries. A deletion record marks the segments that it may affect as stale. They are measured
 again only if the total, which is then an upper bound, exceeds the limit.
 
-An event's size is its share of its chunk before compression.
+An event's size is its share of its chunk before compression. Only a chunk that has lost some of its events
+is unpacked.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from collections.abc import Generator, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
+from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.deletions import DeletionView, Records, record_in
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import StreamHead, StreamSlice
+from allsource.storage.model.packing import pack
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for
 
@@ -167,11 +170,14 @@ class PrefixSize:
                 continue
             state, version = view.state_of(part.stream), part.first_version
             offset = placed.first_position - version
-            for head in part.chunks:
+            for number, head in enumerate(part.chunks):
                 versions = range(version, version + head.count)
                 version += head.count
                 if not state.blanks(versions[0], versions[-1]):
                     yield offset + versions[0], head.count, head.raw_size
                 elif versions[-1] >= state.first_version:
-                    share = max(1, head.raw_size // head.count)
-                    yield from ((offset + one, 1, share) for one in versions if not state.blanks(one, one))
+                    # Not a share of the chunk, which shrinks when the other events are scavenged.
+                    events = unpack_chunk(entry.chunks(placed)[number])
+                    for one, event in zip(versions, events, strict=True):
+                        if not state.blanks(one, one):
+                            yield offset + one, 1, len(pack(event))

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.deletions import deletion, erasure, state_at
+from allsource.storage.model.deletions import deletion, erasure, state_at, truncation
 from allsource.storage.model.groups import scope_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.retention_plan import PAUSE_MIN_US, GroupPosition, Planner
@@ -122,6 +122,15 @@ def test_max_bytes_cuts_inside_an_append(writer):
     append(writer, A, 1, count=20)
     limit = measured(writer, RetentionPolicy("", max_bytes=1)) // 4 + 1
     assert [one.before for one in plan(writer, planner_of(writer, max_bytes=limit))] == [16]
+
+
+@pytest.mark.parametrize("command", [truncation(A, 16), erasure(A, range(1, 16))])
+def test_scavenging_does_not_change_the_size_of_what_is_left(writer, command):
+    append(writer, A, 1, count=20)
+    writer.remove(command)
+    before = measured(writer, RetentionPolicy("", max_bytes=1))
+    writer.scavenge(0)
+    assert measured(writer, RetentionPolicy("", max_bytes=1)) == before
 
 
 @pytest.mark.parametrize("command", [deletion(B), erasure(B)])
