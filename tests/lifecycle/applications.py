@@ -55,6 +55,9 @@ class Group:
         """The places of the events that the table's positions may have passed."""
         self.is_unaccounted = False
         """Whether the table may have passed more than that: it was moved, or used with another cluster."""
+        self.positions: list[int] = []
+        self.parked: set[tuple[int, int]] = set()
+        """The positions and the places of the parked events, as the cluster last reported them."""
         self.database = sqlite3.connect(":memory:")
         self.database.execute("CREATE TABLE effects (key, partition, position)")
         self._table = SqliteTable(self.database)

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -16,13 +17,14 @@ import yaml
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.client import Client
-from tests.lifecycle.machines import Machines
+from tests.lifecycle.machines import Kill, Machines
 from tests.storage.postgres_server import PostgresServer
 
 PARTITIONS, FOUNDERS = 3, 3
 TIMEOUT_S = 60
 """The timeout of every request. It is reached only when something is wrong."""
 SECRET = "lifecycle-clients"
+_PORTS = cycle(free_ports(200))
 
 
 class Cluster:
@@ -36,7 +38,7 @@ class Cluster:
         self.export = directory / "export.jsonl"
         self.postgres = postgres
         self.members: dict[str, dict[str, Any]] = {}
-        self.running: set[str] = set()
+        self.running: dict[str, Kill] = {}
         self._machines = machines
         self._id = uuid4()
         self._database = f"lifecycle_{self._id.hex}"
@@ -46,12 +48,12 @@ class Cluster:
 
     @property
     def is_complete(self) -> bool:
-        return self.running == self.members.keys()
+        return self.running.keys() == self.members.keys()
 
     def add_member(self) -> str:
         """Add a node to the config file, and return its id."""
         self._added += 1
-        node, (port, http_port) = f"n{self._added}", free_ports(2)
+        node, port, http_port = f"n{self._added}", next(_PORTS), next(_PORTS)
         # An address for each run, so that no other one takes the ports of a node that is down.
         host = ".".join(map(str, (127, *os.getpid().to_bytes(3))))
         self.members[node] = {"id": node, "host": host, "port": port, "http_port": http_port}
@@ -91,8 +93,7 @@ class Cluster:
     async def start(self, *nodes: str) -> None:
         """Start these nodes, and wait until every member is ready."""
         for node in nodes:
-            await self._machines.start(self.config, node)
-            self.running.add(node)
+            self.running[node] = await self._machines.start(self.config, node)
         async with ClusterProcess(self.config, nodes={}) as observer:
 
             async def are_ready() -> bool:
@@ -101,8 +102,7 @@ class Cluster:
             await observer.until(are_ready, "the nodes to be ready")
 
     async def kill(self, *nodes: str) -> None:
-        self.running -= set(nodes)
-        await asyncio.gather(*map(self._machines.kill, nodes))
+        await asyncio.gather(*[self.running.pop(node)() for node in nodes])
 
     async def stored_bytes(self) -> dict[Path, bytes]:
         """The files of the members' stores, with their checkpoints."""

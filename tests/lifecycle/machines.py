@@ -12,7 +12,7 @@ import io
 import mmap
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from datetime import datetime
 from pathlib import Path
@@ -39,12 +39,15 @@ SHORT_TIMERS = {
     "node.replica.cut_guard.REQUESTED_LIMIT_US": 0,
     "node.replica.scavenger.ROUND_S": 0.5,
     "node.replica.scavenger._POLL_S": 0.02,
-    "node.retention.service.IDLE_PAUSE_US": 100_000,
+    "node.requests.read.long_polls.LOOK_US": 50_000,
+    "node.requests.read.long_polls.PASSED_OVER_US": 50_000,
+    "node.retention.service.IDLE_PAUSE_US": 200_000,
     "node.retention.service.LOOK_US": 20_000,
-    "node.retention.service.PAUSE_US": 60_000,
+    "node.retention.service.PAUSE_US": 150_000,
 }
 """Pauses between rounds of background work. Timeouts keep their values, so a busy machine is harmless."""
 
+Kill = Callable[[], Awaitable[None]]
 _real_time_ns = time.time_ns
 
 
@@ -104,10 +107,8 @@ class Machines(Protocol):
     heartbeat_s: float
     """The nodes' heartbeat interval, and the unit of every wait."""
 
-    async def start(self, config: Path, node: str) -> None: ...
-
-    async def kill(self, node: str) -> None:
-        """Stop a node without a handover."""
+    async def start(self, config: Path, node: str) -> Kill:
+        """Start a node. The result stops it without a handover."""
 
     async def command(self, *arguments: str) -> Output: ...
 
@@ -120,7 +121,6 @@ class InProcess:
     def __init__(self, clocks: Clocks, stack: ExitStack) -> None:
         self.clocks = clocks
         self._stack = stack
-        self._nodes: dict[str, daemon.Node] = {}
         stack.enter_context(clocks.installed())
         for name, value in SHORT_TIMERS.items():
             stack.enter_context(patch(f"allsource.{name}", value))
@@ -130,19 +130,15 @@ class InProcess:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         sys.setswitchinterval(0.0005)
 
-    async def start(self, config: Path, node: str) -> None:
+    async def start(self, config: Path, node: str) -> Kill:
         file = self._stack.enter_context(config.with_name(f"{node}.log").open("a"))
         log = structlog.wrap_logger(
             structlog.WriteLogger(file),
             [structlog.processors.format_exc_info, structlog.processors.KeyValueRenderer()],
             structlog.make_filtering_bound_logger("info"),
         )
-        clock: Callable[[], int] = lambda: self.clocks.now_us(node)  # noqa: E731
-        with patch.object(assembly, "wall_us", clock):
-            self._nodes[node] = await daemon.start_node(load_settings(config), node, log)
-
-    async def kill(self, node: str) -> None:
-        await self._nodes.pop(node).stop()
+        with patch.object(assembly, "wall_us", lambda: self.clocks.now_us(node)):
+            return (await daemon.start_node(load_settings(config), node, log)).stop
 
     async def command(self, *arguments: str) -> Output:
         with redirect_stdout(io.StringIO()) as stdout, redirect_stderr(io.StringIO()) as stderr:
@@ -157,16 +153,13 @@ class Processes:
 
     def __init__(self, clocks: Clocks, stack: ExitStack) -> None:
         self.clocks = clocks
-        self._nodes: dict[str, NodeProcess] = {}
         self._program = sys.executable, "-m", __name__, str(clocks.path)
 
-    async def start(self, config: Path, node: str) -> None:
+    async def start(self, config: Path, node: str) -> Kill:
         command = [*self._program, node, "node", str(config), "--id", node]
-        self._nodes[node] = NodeProcess(node, command, output=config.with_name(f"{node}.log"))
-        self._nodes[node].start()
-
-    async def kill(self, node: str) -> None:
-        kill_all([self._nodes.pop(node)])
+        process = NodeProcess(node, command, output=config.with_name(f"{node}.log"))
+        process.start()
+        return lambda: asyncio.to_thread(kill_all, [process])
 
     async def command(self, *arguments: str) -> Output:
         pipes = {"stdin": asyncio.subprocess.DEVNULL, "stdout": asyncio.subprocess.PIPE}

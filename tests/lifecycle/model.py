@@ -84,6 +84,8 @@ class Model:
     policies: dict[str, RetentionPolicy] = field(default_factory=dict)
     suspended: bool = False
     """Whether a restore has suspended the policies."""
+    may_be_postdated: bool = False
+    """Whether a node was started beside a wrong clock, which it follows until it hears a third."""
     filters: dict[str, Filter] = field(default_factory=dict)
     """The consumer groups that exist."""
     done: dict[str, set[bytes]] = field(default_factory=dict)

@@ -13,20 +13,25 @@ from pathlib import Path
 
 from allsource.client import EventsDeleted, HandlerFailed, NotFound, StreamDeleted
 from tests.lifecycle.applications import Group, Member
-from tests.lifecycle.cluster import FOUNDERS
+from tests.lifecycle.cluster import FOUNDERS, PARTITIONS
 from tests.lifecycle.model import Stored
-from tests.lifecycle.world import NotYet, Violation, World, require
+from tests.lifecycle.world import NotYet, Violation, World, expect, require
 
 
 async def check(world: World) -> None:
     """Wait until all clauses hold."""
 
+    async def group_holds(group: Group) -> None:
+        for clause in (errors_are_true, effects_happen_once, events_are_handled, status_is_true):
+            await clause(world, group)
+
     async def all_hold() -> None:
         await events_are_readable(world)
-        for name in world.model.filters:
-            for clause in GROUP_CLAUSES:
-                await clause(world, world.groups[name])
-        await policies_are_applied(world)
+        groups = [world.groups[name] for name in world.model.filters]
+        errors = filter(None, await asyncio.gather(*map(group_holds, groups), return_exceptions=True))
+        for error in sorted(errors, key=lambda error: isinstance(error, NotYet)):
+            raise error
+        policies_are_applied(world)
 
     await world.eventually(all_hold)
 
@@ -79,16 +84,23 @@ def may_expire(world: World) -> list[Stored]:
         groups = [world.groups[name] for name, one in world.model.filters.items() if one.matches(event)]
         return any(event.key not in group.done and event.key not in group.released for group in groups)
 
-    return list(world.model.over_limit(world.machines.clocks.now_us(), is_owed, surely=False))
+    return list(world.model.over_limit(world.now_us(), is_owed, surely=False))
 
 
-async def must_expire(world: World) -> list[Stored]:
-    """The events that the policies must delete now. A group that is not idle may hold back any event."""
-    model, now_us = world.model, world.machines.clocks.now_us()
-    is_busy = False
-    for name in model.filters:
-        is_busy |= not at_work(world, name) or bool(await world.client.group(name).parked())
-    events = model.over_limit(now_us, lambda event: is_busy, surely=True)
+def must_expire(world: World, *, at_once: bool = False) -> list[Stored]:
+    """The events that the policies must delete, soon or `at_once`. A group holds back what is after its
+    stored position, and may hold back any event of a partition in which it has parked one."""
+    model, groups = world.model, [world.groups[name] for name in world.model.filters]
+    behind = [group for group in groups if at_once or not at_work(world, group.name)]
+    with_parked = {partition for group in groups for partition, _ in group.parked}
+
+    def is_held(event: Stored) -> bool:
+        return event.partition in with_parked or any(
+            event.position > group.positions[event.partition] for group in behind
+        )
+
+    now_us = 0 if model.may_be_postdated else world.now_us()
+    events = model.over_limit(now_us, is_held, surely=True)
     sees_all = len(world.cluster.members) == FOUNDERS  # `max_bytes` counts a node's own partitions
     return [event for event in events if sees_all or not model.policy_of(event.stream).size]
 
@@ -98,10 +110,10 @@ def note_expired(world: World) -> None:
         event.expired = True
 
 
-async def policies_are_applied(world: World) -> None:
+def policies_are_applied(world: World) -> None:
     """The policies delete what exceeds their limits."""
     note_expired(world)
-    for event in () if world.model.suspended or not world.model.policies else await must_expire(world):
+    for event in () if world.model.suspended else must_expire(world):
         raise NotYet(f"{event} has expired, and is still stored")
 
 
@@ -169,11 +181,7 @@ async def effects_happen_once(world: World, group: Group) -> None:
     for key, count in Counter(key for key, _, _ in effects).items():
         require(count == 1, f"{group.name} has applied {events.get(key)} {count} times")
     is_true = world.model.has({key: tuple(place) for key, *place in effects})
-    require(
-        is_true or not at_work(world, group.name),
-        f"{group.name} runs on a table of another history",
-        NotYet,
-    )
+    expect(is_true or not at_work(world, group.name), f"{group.name} runs on a table of another history")
 
 
 async def events_are_handled(world: World, group: Group) -> None:
@@ -183,47 +191,29 @@ async def events_are_handled(world: World, group: Group) -> None:
     group.done |= {
         e.key for e in events if not wanted.matches(e) or not e.position or (e.deleted and skips)
     }
-    if not at_work(world, group.name):
-        return
-    parked = {(one.partition, one.position) for one in await world.client.group(group.name).parked()}
-    group.reached |= {event.key: event.place for event in events if event.place in parked}
-    for event in events:
-        is_accounted = event.key in group.done or event.place in parked
-        require(is_accounted, f"{group.name} has not handled {event}, and reports no error", NotYet)
-    group.released = set()
+    group.parked = {(one.partition, one.position) for one in await world.client.group(group.name).parked()}
+    group.reached |= {event.key: event.place for event in events if event.place in group.parked}
+    if at_work(world, group.name):
+        for event in events:
+            is_accounted = event.key in group.done or event.place in group.parked
+            expect(is_accounted, f"{group.name} has not handled {event}, and reports no error")
+        group.released = set()
 
 
 async def status_is_true(world: World, group: Group) -> None:
     """The status says whether members work, and the lag counts the events that the group can still get."""
-    state, wanted = await world.client.group(group.name).state(), world.model.filters[group.name]
-    members = at_work(world, group.name)
+    name, members = group.name, at_work(world, group.name)
+    state = await world.client.group(name).state()
+    group.positions = [one.position for one in state.partitions]
     held = sorted(partition for member in members for partition in member.consumer.partitions)
-    require(
+    expect(
         (state.status == "stopped") != bool(members),
-        f"{group.name} is {state.status}, with {len(members)} members",
-        NotYet,
+        f"{name} is {state.status}, with {len(members)} members",
     )
-    require(
-        not members or held == [*range(len(state.partitions))],
-        f"{group.name} holds only the partitions {held}",
-        NotYet,
-    )
-    for one in state.partitions:
-        left = [
-            e
-            for e in world.model.live()
-            if wanted.matches(e) and e.partition == one.partition and e.position > one.position
-        ]
-        require(
-            one.lag == len(left),
-            f"{group.name} has a lag of {one.lag} in partition {one.partition}, not {len(left)}",
-            NotYet,
-        )
-        require(
-            not (members and left),
-            f"{group.name} stalls in partition {one.partition}, without an error",
-            NotYet,
-        )
-
-
-GROUP_CLAUSES = (errors_are_true, effects_happen_once, events_are_handled, status_is_true)
+    expect(not members or held == [*range(PARTITIONS)], f"{name} holds only the partitions {held}")
+    matching = filter(world.model.filters[name].matches, world.model.live())
+    left = Counter(e.partition for e in matching if e.position > group.positions[e.partition])
+    lag = Counter({one.partition: one.lag for one in state.partitions})
+    is_true = lag >= left if "notices" in group.options and not members else lag == left  # notices count
+    expect(is_true, f"{name} has a lag of {dict(+lag)} by partition, not {dict(left)}")
+    expect(not (members and left), f"{name} stalls without an error, with {dict(left)} left by partition")

@@ -25,7 +25,7 @@ from tests.storage.postgres_server import PostgresServer
 
 LENGTH = 40
 OPENING = ("append_everywhere", "start_member", "start_member")
-PATIENCE = 600
+PATIENCE = 400
 STEP_TIMEOUT_S = 180
 
 
@@ -103,7 +103,7 @@ def run(
                         done.pop()
                         continue
                     await oracle.check(world)
-                if not world.wrong_clock:
+                if not world.wrong_clock and not world.model.may_be_postdated:
                     world.moments.append(world.moment())
         finally:
             await world.leave()

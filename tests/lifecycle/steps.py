@@ -29,7 +29,7 @@ from tests.lifecycle import oracle
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
-from tests.lifecycle.world import Backup, NotYet, World, require
+from tests.lifecycle.world import Backup, World, expect, require
 
 STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
 PREFIXES = ("", "order-", "order-eu-", "log-")
@@ -40,14 +40,14 @@ YES_NO, SELDOM = (True, False), (True, False, False, False)
 
 class Step(NamedTuple):
     run: Callable[..., Awaitable[None]]
-    weight: int
+    weight: float
     arguments: dict[str, Sequence[Any]]
 
 
 STEPS: dict[str, Step] = {}
 
 
-def step(weight: int, **arguments: Sequence[Any]) -> Callable[[Any], Any]:
+def step(weight: float, **arguments: Sequence[Any]) -> Callable[[Any], Any]:
     def register(run: Any) -> Any:
         STEPS[run.__name__] = Step(run, weight, arguments)
         return run
@@ -84,7 +84,7 @@ def new_event(world: World, event_type: str, event_id: bytes) -> NewEvent:
 
 def note_stored(world: World, stream: str, events: list[NewEvent], result: AppendResult) -> None:
     """Add an acknowledged append to the model."""
-    model, now_us = world.model, world.machines.clocks.now_us()
+    model, now_us = world.model, world.now_us()
     first = model.streams.get(stream, Stream()).version + 1
     require(result.streams[0].first_version == first, f"{stream} should continue at {first}: {result}")
     stored = []
@@ -122,7 +122,8 @@ async def retry_append(world: World, which: int, altered: bool) -> None:
     first, events = original[0], [NewEvent(e.type, e.data, encoding=BINARY, id=e.id) for e in original]
     only_if(world.model.streams[first.stream].state != "closed")
     if altered:
-        events = [new_event(world, TYPES[event.type == TYPES[0]], event.id) for event in original]
+        other = TYPES[first.type == TYPES[0]]  # the data cannot be compared once it is scavenged
+        events = [new_event(world, other, event.id) for event in original]
     try:
         result = await world.client.append(first.stream, events)
     except EventIdConflict:
@@ -182,9 +183,11 @@ async def change_policies(world: World, policies: dict[str, RetentionPolicy], *w
     model = world.model
     pending = {event.key for event in model.live() if event.expired}
     model.policies = policies
-    least = len({event.key for event in await oracle.must_expire(world)} - pending)
+    least = len({event.key for event in oracle.must_expire(world, at_once=True)} - pending)
     most = len({event.key for event in oracle.may_expire(world)} | pending)
-    shown = number_before("events? of", (await world.run("retention", *words, "--yes")).stdout)
+    text = (await world.run("retention", *words, "--yes")).text
+    require(model.suspended or re.search("deletes .*events? of", text), f"there is no preview: {text}")
+    shown = number_before("events? of", text)
     require(
         model.suspended or least <= shown <= most,
         f"the preview shows {shown} events, not {least} to {most}",
@@ -196,6 +199,7 @@ async def change_policies(world: World, policies: dict[str, RetentionPolicy], *w
 async def set_policy(world: World, prefix: str, limit: str, ignore_groups: bool) -> None:
     name, value = LIMITS[limit]
     policy = RetentionPolicy(prefix, **{name: value}, wait_for_groups=not ignore_groups)
+    only_if(policy != world.model.policies.get(prefix))
     options = f"--{name.replace('_', '-')}", value, *["--ignore-groups"] * ignore_groups
     await change_policies(world, world.model.policies | {prefix: policy}, "set", prefix, *options)
 
@@ -250,9 +254,7 @@ async def join(world: World, group: Group, wanted: Filter) -> None:
     member = group.start(world.client, wanted)
 
     async def has_begun() -> None:
-        require(
-            member.task.done() or member.consumer.partitions, f"{group.name} gives a member no work", NotYet
-        )
+        expect(member.task.done() or member.consumer.partitions, f"{group.name} gives a member no work")
 
     if wanted != world.model.filters.get(group.name):
         await world.eventually(has_begun)
@@ -294,7 +296,7 @@ async def replace_filter(world: World, name: str, filter: str) -> None:
         member = group.start(world.client, wanted)
 
         async def has_ended() -> None:
-            require(member.task.done(), f"{name} accepts a member whose filter conflicts", NotYet)
+            expect(member.task.done(), f"{name} accepts a member whose filter conflicts")
 
         await world.eventually(has_ended)
         require(isinstance(member.task.exception(), InvalidRequest), f"{name}: {member.task.exception()!r}")
@@ -325,7 +327,7 @@ async def replay(world: World, name: str, fixed: bool) -> None:
     async def is_replayed() -> None:
         await oracle.errors_are_true(world, group)
         left = [one for one in await handle.parked() if one.stream not in group.failing]
-        require(not left, f"{name} does not replay {left[:1]}", NotYet)
+        expect(not left, f"{name} does not replay {left[:1]}")
 
     if oracle.at_work(world, name):
         await world.eventually(is_replayed)
@@ -336,8 +338,9 @@ async def reset_group(world: World, name: str, to: str) -> None:
     group = existing(world, name)
     only_if(oracle.at_work(world, name) or not group.has_table)
     if to == "end":
-        parked = {(one.partition, one.position) for one in await world.client.group(name).parked()}
-        group.done |= {event.key for event in world.model.events.values() if event.place not in parked}
+        group.done |= {
+            event.key for event in world.model.events.values() if event.place not in group.parked
+        }
         group.is_unaccounted = True
     elif not group.has_table:
         group.done = set()
@@ -427,15 +430,23 @@ async def prune(world: World, keep: int) -> None:
     world.backups = [one for one in world.backups if one not in old]
 
 
-@step(1)
-async def purge_backups(world: World) -> None:
-    """The manual's way to remove deleted data from the backups."""
-    only_if(world.cluster.is_complete and world.cluster.backups.exists())
+@step(1, interrupted=SELDOM)
+async def purge_backups(world: World, interrupted: bool) -> None:
+    """The manual's way to remove deleted data from the backups. The full backup may lose its quorum."""
+    cluster, is_begun = world.cluster, False
+    only_if(cluster.is_complete and cluster.backups.exists())
     removed = [event for event in world.model.events.values() if event.deleted or event.erased]
     await scavenge(world)
-    await backup(world, full=True)
+    if interrupted:
+        await cluster.kill(*(down := sorted(cluster.members)[1:]))
+        words = "backup", "create", cluster.backups, "--full", "--config", cluster.config, "--timeout", 0.3
+        output = await world.run(*words, may_fail=True, connects=False)
+        require(output.status, "a backup succeeds without a quorum")
+        is_begun = "--full" not in output.text
+        await start_nodes(world, *down)
+    await backup(world, full=not is_begun)
     await prune(world, keep=1)
-    oracle.no_file_holds_removed_data(world, dict(files_in(world.cluster.backups)), removed)
+    oracle.no_file_holds_removed_data(world, dict(files_in(cluster.backups)), removed)
 
 
 async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[str, list[Filter]]:
@@ -527,14 +538,47 @@ async def export(world: World) -> None:
 @step(2, again=YES_NO)
 async def import_again(world: World, again: bool) -> None:
     """Import the cluster's own export. That changes nothing, and deleted events do not count as present."""
-    cluster, in_file = world.cluster, exported(world)
+    in_file = exported(world)
     only_if(in_file)
     present = [event for event in world.model.live() if event.key in in_file]
-    text = (await world.run("import", cluster.export, *["--again"] * again)).text
-    shown = number_before("(?:was|were) there already", text)
-    require(number_before("events? imported", text) == 0, f"`import` stores events again: {text}")
-    require(is_count_of(present, shown), f"`import` finds {shown} events present, not {len(present)}")
-    world.seen["import over deleted events"] += len(present) < len(in_file)
+    text = (await world.run("import", world.cluster.export, "--skip-deleted", *["--again"] * again)).text
+    new, there, skipped = (
+        number_before(words, text) for words in ("events? imported", "w.* there", "skipped")
+    )
+    is_true = not new and is_count_of(present, there) and there + skipped == len(in_file)
+    require(is_true, f"{len(present)} of {len(in_file)} events are present, but `import` says: {text}")
+    world.seen["import over deleted events"] += skipped > 0
+
+
+@step(4)
+async def import_undelete(world: World) -> None:
+    """Bring the deleted events of the export back as copies, once. The next export begins a new file."""
+    model, in_file = world.model, exported(world)
+    lost = [e for e in model.events.values() if e.deleted and e.key in in_file]
+    lost = [event for event in lost if model.streams[event.stream].state != "closed"]
+    only_if(lost and (model.suspended or not model.policies))
+    await export(world)
+    for count in (len(lost), 0):
+        text = (await world.run("import", world.cluster.export, "--undelete", "--skip-deleted")).text
+        require(number_before("undeleted(?! as)", text) == count, f"{count} events are deleted: {text}")
+    copies = {(event.stream, event.version): event async for event in world.client.scan()}
+    for event in lost:
+        version = model.streams[event.stream].version + 1
+        require(copy := copies.get((event.stream, version)), f"{event} was not brought back")
+        stored = Stored(
+            copy.id,
+            event.stream,
+            version,
+            event.type,
+            event.data,
+            copy.partition,
+            copy.position,
+            world.now_us(),
+            world.step,
+            event.erased,
+        )
+        model.events[stored.key], model.streams[event.stream] = stored, Stream(version)
+    world.cluster.export.unlink()
 
 
 @step(1)
@@ -550,7 +594,7 @@ async def migrate(world: World) -> None:
     for event in model.events.values():
         event.position, event.time_us, event.step = (
             found.get(event.key, 0),
-            world.machines.clocks.now_us(),
+            world.now_us(),
             world.step,
         )
     world.seen["migration with deletions"] += any(event.deleted for event in model.events.values())
@@ -558,6 +602,11 @@ async def migrate(world: World) -> None:
 
 
 # -- nodes and clocks
+
+
+async def start_nodes(world: World, *nodes: str) -> None:
+    world.model.may_be_postdated |= bool(world.wrong_clock)
+    await world.cluster.start(*nodes)
 
 
 @step(2, which=range(4))
@@ -573,7 +622,7 @@ async def kill_node(world: World, which: int) -> None:
 @step(8)
 async def restart_node(world: World) -> None:
     only_if(not world.cluster.is_complete)
-    await world.cluster.start(*world.cluster.members.keys() - world.cluster.running)
+    await start_nodes(world, *world.cluster.members.keys() - world.cluster.running)
 
 
 @step(2, which=range(4))
@@ -582,14 +631,25 @@ async def move_partitions(world: World, which: int) -> None:
     cluster = world.cluster
     only_if(cluster.is_complete)
     if len(cluster.members) == FOUNDERS:
-        await cluster.start(cluster.add_member())
+        await start_nodes(world, cluster.add_member())
     else:
         del cluster.members[sorted(cluster.members)[which]]
         cluster.write_config()
     await world.run("cluster", "apply", cluster.config, "--yes", connects=False)
-    await cluster.kill(*cluster.running - cluster.members.keys())
+    await cluster.kill(*cluster.running.keys() - cluster.members.keys())
     members = {node["id"] for node in (await world.client.cluster())["nodes"]}
     require(members == cluster.members.keys(), f"`cluster apply` is done, but the members are {members}")
+
+
+@step(0.3)
+async def apply_to_new_machines(world: World) -> None:
+    """A file that names only new nodes founds an empty cluster, which is not a move."""
+    only_if(not world.wrong_clock)
+    other = world.new_cluster()
+    await other.found()
+    output = await world.run("cluster", "apply", other.config, "--yes", may_fail=True, connects=False)
+    require(output.status, "`cluster apply` succeeds on a cluster that does not hold the events")
+    await other.remove()
 
 
 @step(3)

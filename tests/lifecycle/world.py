@@ -27,9 +27,14 @@ class NotYet(Violation):
     """A violation only if it lasts."""
 
 
-def require(condition: object, complaint: str, kind: type[Violation] = Violation) -> None:
+def require(condition: object, complaint: str) -> None:
     if not condition:
-        raise kind(complaint)
+        raise Violation(complaint)
+
+
+def expect(condition: object, complaint: str) -> None:
+    if not condition:
+        raise NotYet(complaint)
 
 
 class Moment(NamedTuple):
@@ -58,8 +63,9 @@ class World:
     def __init__(
         self, machines: Machines, directory: Path, postgres: PostgresServer | None, seed: int, patience: int
     ) -> None:
-        """`patience`: for how many heartbeats a `NotYet` may last."""
+        """`patience`: how often a check is repeated."""
         self.machines = machines
+        self.now_us = machines.clocks.now_us
         self.directory = directory
         self.postgres = postgres
         self.random = Random(seed)
@@ -100,7 +106,7 @@ class World:
 
     def moment(self) -> Moment:
         self.model.done = {name: self.groups[name].done for name in self.model.filters}
-        return Moment(self.machines.clocks.now_us(), deepcopy(self.model))
+        return Moment(self.now_us(), deepcopy(self.model))
 
     async def run(self, *words: object, may_fail: bool = False, connects: bool = True) -> Output:
         """Run an `allsource` command, by default against the current cluster."""
@@ -126,7 +132,7 @@ class World:
             try:
                 await check()
             except NotYet:
-                await asyncio.sleep(self.machines.heartbeat_s * min(1, (attempt + 1) / 4))
+                await asyncio.sleep(self.machines.heartbeat_s * min(2, (attempt + 1) / 2))
             else:
                 return
         await check()
