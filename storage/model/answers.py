@@ -41,8 +41,8 @@ class AppendResult(NamedTuple):
 
     partition: int
     index: int  # type: ignore[assignment]  # a field, not tuple.index
-    """Log index of its entry, 0 where there is no log (PostgreSQL without a cluster). After a restore or a
-    forced recovery of a cluster, its high bits hold the id of the history (`history.stamped`)."""
+    """Log index of its entry, 0 where there is no log (PostgreSQL without a cluster). In a cluster, its
+    high bits hold the id of the history (`history.stamped`)."""
     first_position: int
     last_position: int
     streams: tuple[AppendedStream, ...]

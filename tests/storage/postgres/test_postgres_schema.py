@@ -149,10 +149,11 @@ async def test_an_older_schema_is_brought_up_to_date(
     bare: Any, target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.storage.postgres.migrate.migrations", lambda: migrations()[:1])
-    await prepare(bare, target, OURS)
+    node = SchemaOwner(NODE, 32, "c", "n")  # a new repository also writes to a table of a later migration
+    await prepare(bare, target, node)
     assert await bare.fetchval("SELECT to_regclass('log')") is None
     monkeypatch.undo()
-    await prepare(bare, target, OURS)
+    await prepare(bare, target, node)
     assert await bare.fetchval("SELECT to_regclass('log')") is not None
 
 

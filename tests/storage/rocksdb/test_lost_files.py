@@ -55,8 +55,9 @@ def node(rounds, partitions):
 
 async def repository(streams, payloads):
     async with RocksDBEventStreamRepository(path) as events:
-        for data in payloads:
-            events._storage._database.events.flush(wait=True)
+        for number, data in enumerate(payloads):
+            if number:  # one more table would start a compaction, which the exit interrupts
+                events._storage._database.events.flush(wait=True)
             for stream in streams:
                 await events.append_to_stream(stream, [NewEvent("T", data, encoding=BINARY)])
         os._exit(0)
