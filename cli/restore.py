@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.progress import track
 
 from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.command import microseconds_of
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
@@ -34,7 +35,7 @@ from allsource.storage.model.forced import COPY_OFFSET
 from allsource.storage.model.printable import printable
 from allsource.storage.model.restore_deletions import Missing
 from allsource.storage.model.restore_point import RestorePoint
-from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
+from allsource.storage.model.times import rfc3339
 from allsource.storage.platform import require_rocksdb
 
 
@@ -43,13 +44,6 @@ class _Source(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return value if str(value).startswith(S3) else super().convert(value, param, ctx)
-
-
-def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
-    try:
-        return None if text is None else as_microseconds(read_time(text))
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not {TIME_FORMS}") from None
 
 
 @click.command()
@@ -80,7 +74,7 @@ def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) 
     "--until",
     "until_us",
     metavar="TIME",
-    callback=_microseconds,
+    callback=microseconds_of,
     help="Restore only what a backup in DEST holds up to this time, such as 2026-01-31T12:00:00Z.",
 )
 @click.option(

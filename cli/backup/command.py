@@ -135,7 +135,8 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     return int(not is_intact)
 
 
-def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
+    """The callback of an option that takes a time."""
     try:
         return None if text is None else as_microseconds(read_time(text))
     except ValueError:
@@ -156,7 +157,7 @@ def _microseconds(ctx: click.Context, param: click.Parameter, text: str | None) 
     "--deleted-before",
     "before_us",
     metavar="TIME",
-    callback=_microseconds,
+    callback=microseconds_of,
     help="Exit with status 1 if the kept backups may hold data that was deleted before this time.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what would be removed, and remove nothing.")
