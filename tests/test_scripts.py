@@ -274,7 +274,7 @@ def test_the_commit_hooks_run_the_same_checks() -> None:
     "name",
     [
         *("scripts/launch", "scripts/test", "scripts/lock", "scripts/tool", "scripts/bill-of-materials"),
-        *("scripts/compile", "scripts/wheel", ".ci/run"),
+        *("scripts/compile", "scripts/wheel", "scripts/lifecycle", ".ci/run"),
     ],
 )
 def test_scripts_can_be_run(name: str) -> None:

@@ -12,6 +12,8 @@ FULL = (
     "tests/simulation/test_mutants.py::",
     "tests/simulation/test_simulation.py::test_schedules_hold[[][!0]",
     "tests/simulation/test_simulation.py::test_schedules_with_deletion_send_clip_and_truncate_for_gaps[[]deletion",
+    # The lifecycle test, except one run on RocksDB
+    "tests/lifecycle/test_lifecycle.py::",
     # Clusters of real processes
     "integration/",
     "tests/releases/test_stores.py::test_a_killed_format_1_cluster",
@@ -28,6 +30,7 @@ FULL = (
     "tests/storage/postgres/test_postgres_places.py::",
     "tests/storage/postgres/test_postgres_storage.py::test_reads_are_right_while_a_sync",
     # Tests of the tests and benchmarks
+    "tests/lifecycle/test_lifecycle_mutants.py::",
     "tests/storage/test_contract_bites.py::",
     "tests/test_bench_queue.py::",
     # The test suites of the `eventsourcing` library
@@ -36,7 +39,11 @@ FULL = (
 )
 """Shell patterns for the beginning of a test's id."""
 
-QUICK = ("integration/test_readme.py::", "integration/test_any_node.py::")
+QUICK = (
+    "integration/test_readme.py::",
+    "integration/test_any_node.py::",
+    "tests/lifecycle/test_lifecycle.py::test_a_run_of_every_step_holds[[]rocksdb",
+)
 """Exceptions to `FULL`."""
 
 

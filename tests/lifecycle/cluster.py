@@ -42,6 +42,7 @@ class Cluster:
         self._machines = machines
         self._id = uuid4()
         self._database = f"lifecycle_{self._id.hex}"
+        self._dsn = postgres and postgres.dsn.replace("/postgres?", f"/{self._database}?")
         self._added = 0
         for _ in range(FOUNDERS):
             self.add_member()
@@ -61,8 +62,13 @@ class Cluster:
         self.write_config()
         return node
 
+    async def discard(self, node: str) -> None:
+        """Stop a node that the cluster has removed, and delete its data."""
+        await self.kill(node)
+        if self.postgres:
+            await self._sql(f"DROP SCHEMA allsource_{node} CASCADE", self._dsn)
+
     def write_config(self) -> None:
-        dsn = self.postgres and self.postgres.dsn.replace("/postgres?", f"/{self._database}?")
         settings = {
             "cluster_name": "lifecycle",
             "cluster_id": str(self._id),
@@ -72,7 +78,9 @@ class Cluster:
             "heartbeat_interval": f"{self._machines.heartbeat_s}s",
             "suspicion_timeout": "2s",
             "limits": {"request_timeout": f"{TIMEOUT_S}s"},
-            "storage": {"backend": "postgres", "dsn": dsn} if dsn else {"write_buffer_bytes": "1MiB"},
+            "storage": {"backend": "postgres", "dsn": self._dsn}
+            if self._dsn
+            else {"write_buffer_bytes": "1MiB"},
             "scavenge": {"deduplication_window": "30m"},
             "nodes": list(self.members.values()),
         }
@@ -118,8 +126,8 @@ class Cluster:
         if self.postgres:
             await self._sql(f"DROP DATABASE IF EXISTS {self._database} WITH (FORCE)")
 
-    async def _sql(self, statement: str) -> Any:
-        connection = await asyncpg.connect(self.postgres.dsn)
+    async def _sql(self, statement: str, dsn: str = "") -> Any:
+        connection = await asyncpg.connect(dsn or self.postgres.dsn)
         try:
             return await connection.fetchval(statement)
         finally:

@@ -636,7 +636,8 @@ async def move_partitions(world: World, which: int) -> None:
         del cluster.members[sorted(cluster.members)[which]]
         cluster.write_config()
     await world.run("cluster", "apply", cluster.config, "--yes", connects=False)
-    await cluster.kill(*cluster.running.keys() - cluster.members.keys())
+    for node in cluster.running.keys() - cluster.members.keys():
+        await cluster.discard(node)
     members = {node["id"] for node in (await world.client.cluster())["nodes"]}
     require(members == cluster.members.keys(), f"`cluster apply` is done, but the members are {members}")
 

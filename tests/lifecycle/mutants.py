@@ -1,0 +1,101 @@
+"""Mutants: the product with one promise broken on purpose, to show that the lifecycle test detects it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
+from unittest.mock import AsyncMock, patch
+
+from allsource.storage.model.retention import StoredPolicies
+
+_read_policies = StoredPolicies.of
+
+
+class Mutant(NamedTuple):
+    """What replaces a name of the product, the steps that show it, and part of the complaint."""
+
+    target: str
+    replacement: Callable[..., Any] | property
+    steps: str
+    complaint: str
+
+    def broken(self) -> AbstractContextManager[object]:
+        return patch(f"allsource.{self.target}", self.replacement)
+
+
+MUTANTS = {
+    "every-filter-gets-partitions": Mutant(
+        "storage.model.group_filter.GroupFilter.covers",
+        lambda self, other: True,
+        "start_member('mailer', 'payments'); widen_filter('mailer')",
+        "mailer has not handled",
+    ),
+    "retention-deletes-parked-events": Mutant(
+        "node.retention.groups._Parked.follow",
+        lambda self, bound: iter(()),
+        "start_member('mailer', 'logs'); break_handler('mailer', 'log-1'); append('log-1', 2);"
+        " set_policy('log-', 'count', False)",
+        "the preview shows 2 events, not 0",
+    ),
+    "restore-loses-a-tables-parked-events": Mutant(
+        "client.consuming.table_parking.TableParking.reconcile",
+        AsyncMock(),
+        "start_member('ledger', 'logs'); break_handler('ledger', 'order-1'); stop_member('ledger', False);"
+        " break_handler('ledger', 'log-1'); backup(False); start_member('ledger', 'logs');"
+        " restore(0, 0, False)",
+        "ledger has not handled log-1 version 1",
+    ),
+    "restore-leaves-policies-in-force": Mutant(
+        "storage.model.retention.StoredPolicies.of",
+        lambda event: _read_policies(event)._replace(suspended=False),
+        "append('log-1', 1); set_policy('log-', 'age', False); backup(False); pass_time(); pass_time();"
+        " restore(0, 0, False); scavenge()",
+        "log-1 version 1 is gone",
+    ),
+    "import-ignores-deletions": Mutant(
+        "cli.transfer.deletions.Removing.apply",
+        AsyncMock(return_value=False),
+        "append('log-1', 3); export(); truncate('log-1', 1); migrate()",
+        "log-1 differs",
+    ),
+    "preview-omits-the-policy-that-takes-over": Mutant(
+        "node.retention.policies.changed_prefixes",
+        lambda old, new: sorted({policy.prefix for policy in set(old) ^ set(new)}),
+        "set_policy('order-', 'bytes', False); set_policy('order-eu-', 'age', False); append('order-1', 4);"
+        " append('order-eu-1', 4); append('order-eu-1', 2); remove_policy(1)",
+        "the preview shows",
+    ),
+    "retry-of-an-erased-event-conflicts": Mutant(
+        "storage.model.append._is_stored_as",
+        lambda stream, event, stored: event == stored,
+        "append('log-1', 2); erase('log-1', 0); scavenge(); backup(False); restore(0, 0, False);"
+        " retry_append(0, False)",
+        "a true retry of log-1 version 1 is a conflict",
+    ),
+    "scavenge-overlooks-checkpoints": Mutant(
+        "node.replica.scavenger.Scavenger.may_hold_deleted",
+        lambda self, copy: False,
+        "append('log-1', 2); checkpoint(); erase('log-1', 0); scavenge()",
+        "log-1 version 1 was removed, and is still in",
+    ),
+    "typed-handler-dies-of-a-notice": Mutant(
+        "typed.registry.Notice",
+        type("Notice", (), {"of": lambda event: None}),
+        "append('log-1', 1); start_member('search', 'logs'); erase('log-1', 0); append('log-1', 1)",
+        "a member of search ends with HandlerFailed",
+    ),
+    "lag-counts-deleted-events": Mutant(
+        "storage.subscriptions.group_control.GroupPartition.lag",
+        property(lambda self: self.newest - self.position),
+        "start_member('mailer', 'all'); stop_member('mailer', False); append('log-1', 3);"
+        " truncate('log-1', 1)",
+        "mailer has a lag of",
+    ),
+    "apply-accepts-an-empty-cluster": Mutant(
+        "cli.members.command.is_empty",
+        lambda statuses: False,
+        "append('log-1', 1); apply_to_new_machines()",
+        "`cluster apply` succeeds",
+    ),
+}

@@ -1,0 +1,35 @@
+"""A short run of the lifecycle test on each backend. `scripts/lifecycle` runs more seeds."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.lifecycle.run import parse, run
+from tests.lifecycle.steps import STEPS
+
+EVERY_STEP = parse("""
+    append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
+    widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
+    set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
+    retry_append(0, False); backup(False); import_again(False); pass_time(); pass_time();
+    replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
+    import_undelete(); break_clock(0, -86400); kill_node(1); scavenge(); fix_clock(); restart_node();
+    move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
+    backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
+    stop_member('search', True); resume_policies(); delete_group('search'); migrate(); subscribe('orders');
+    apply_to_new_machines()
+""")
+
+
+@pytest.mark.parametrize("backend", ["rocksdb", "postgres"])
+def test_a_run_of_every_step_holds(backend: str) -> None:
+    outcome = run(0, EVERY_STEP, backend=backend)
+    assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
+    left_out = STEPS.keys() - {call.name for call in outcome.calls}
+    assert left_out == ({"checkpoint"} if backend == "postgres" else set())
+
+
+@pytest.mark.parametrize(("backend", "seed"), [("rocksdb", 0), ("postgres", 1)])
+def test_a_seed_holds(backend: str, seed: int) -> None:
+    outcome = run(seed, backend=backend)
+    assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")

@@ -1,0 +1,24 @@
+"""The lifecycle test must fail for every mutant, and hold for the same steps without it."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.lifecycle.mutants import MUTANTS
+from tests.lifecycle.run import parse, run
+
+PATIENCE = 40
+"""A mutant that stalls is reported sooner than usual."""
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mutant_is_detected(name: str) -> None:
+    mutant = MUTANTS[name]
+    healthy = run(0, parse(mutant.steps))
+    assert not healthy.failure, healthy.report()
+    with mutant.broken():
+        outcome = run(0, parse(mutant.steps), patience=PATIENCE)
+    assert mutant.complaint in outcome.failure, outcome.report()
+    shutil.rmtree(outcome.directory)
