@@ -45,7 +45,7 @@ UNTOLD = re.compile(
     "|'id' needs - in the path|a URL's path cannot carry"
     "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
-    "|If-Match is not the current ETag|two policies have the prefix"
+    "|If-Match is not the current ETag|two policies have the prefix|'local' needs dry_run=true"
     r"|policies\[\d+\]: (the policy for|prefix|max_(age|bytes) must be a positive number with a unit)"
     r"|got `float` - at `\$\.policies"
     # For JSON Schema, 1.0 is an integer.
