@@ -240,7 +240,7 @@ def _change(
 
 
 def _show(preview: dict[str, Any], partitions: int) -> None:
-    """A node of commit 74fe1e89 examines only its own replicas, and reports fewer fields."""
+    """A node of release 0.3 examines only its own replicas, and reports fewer fields."""
     effects, examined = preview["effects"], preview["partitions_examined"]
     events, streams, held, parked = (
         sum(one.get(key, 0) for one in effects) for key in ("events", "streams", "held", "held_by_parked")

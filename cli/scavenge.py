@@ -38,7 +38,7 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
 
     Nodes also do this in the background. This command makes them do all of it now: apply the retention
     policies, rewrite their logs, prune old moves of marks, and purge their files. This ends the option to
-    roll back to release 103af6a, even if nothing was deleted.
+    roll back to release 0.2, even if nothing was deleted.
 
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
@@ -142,7 +142,7 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> list[_Node]:
         described = await client.cluster()
         status = ClusterStatus.read(described)
         if not described.get("has_deletions"):
-            note("note: after a scavenge, the cluster cannot be rolled back to release 103af6a")
+            note("note: after a scavenge, the cluster cannot be rolled back to release 0.2")
         for _ in range(ATTEMPTS):
             nodes = await _scavenge(target, status, starts=starts, waits=waits)
             if not waits or any(node.problems for node in nodes):

@@ -18,7 +18,7 @@
 * `client_secret`: derives the client secret from the cluster secret.
 * `admin_key`: signs and verifies administrative HTTP requests.
 * `compat`: the old names and forms of released commits. Every package may import it.
-* `upgraded`: what stays valid in the config file of a cluster that release 8472666 created.
+* `upgraded`: what stays valid in the config file of a cluster that release 0.1 created.
 * `*.yaml`: example clusters of one to eight nodes.
 
 The reference is `docs/reference/configuration.md`. Settings are frozen and a process reads them once, so

@@ -245,7 +245,7 @@ FORMS: dict[str, Form] = {
     "checkpoints_max": Form("An upgraded node's default of 1000 checkpoints", "`limits.checkpoints_max`"),
     "reserved_streams": Form("An upgraded node that allows `$` names", "`limits.reserved_streams`"),
 }
-"""Every other old form that is still accepted. "Upgraded" means that release 8472666 wrote the data."""
+"""Every other old form that is still accepted. "Upgraded" means that release 0.1 wrote the data."""
 
 
 class _Unset:
@@ -271,8 +271,8 @@ def warn(form: str) -> None:
 
 
 def tolerates(form: str) -> bool:
-    """Warn about a value that 8472666 accepted and 103af6a refused. Returns False where the program turns
-    the warning into an error: the caller then refuses the value with the error that 103af6a raised."""
+    """Warn about a value that 0.1 accepted and 0.2 refused. Returns False where the program turns
+    the warning into an error: the caller then refuses the value with the error that 0.2 raised."""
     try:
         warn(form)
     except DeprecationWarning:

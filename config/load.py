@@ -82,7 +82,7 @@ def load_settings(
 ) -> Settings:
     """Load a cluster's settings. Raises `ConfigFault` with every error found.
 
-    A cluster upgraded from release 8472666 is exempt from the rules that came later (`Settings.waived`).
+    A cluster upgraded from release 0.1 is exempt from the rules that came later (`Settings.waived`).
     `as_client` grants that exemption without looking for the cluster's data, because the caller starts no
     node.
     """

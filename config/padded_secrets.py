@@ -43,7 +43,7 @@ def without_padding(settings: Settings, paddings: Mapping[str, Padding]) -> Sett
         )
     else:
         advice = (
-            "which is not part of the secret. Release 103af6a counted it, so nodes accept both forms. "
+            "which is not part of the secret. Release 0.2 counted it, so nodes accept both forms. "
             "Remove it when all nodes are upgraded and all clients have the output of `allsource config "
             f"client-secret`; {_TO_KEEP}"
         )

@@ -31,7 +31,7 @@ class Contradiction(NamedTuple):
     keys: tuple[str, ...]
     message: str
     form: str = ""
-    """The row of `compat.FORMS`, if release 8472666 accepted these settings."""
+    """The row of `compat.FORMS`, if release 0.1 accepted these settings."""
 
 
 _SECURE_OR_PRIVATE = (
@@ -122,7 +122,7 @@ def _frame_bytes_min(limits: Limits, what: str) -> int:
 
 
 def with_frame_headroom(limits: Limits) -> Limits:
-    """Limits that release 8472666 accepted, raised to what frames need today."""
+    """Limits that release 0.1 accepted, raised to what frames need today."""
     frame = max(
         limits.frame_bytes_max, _frame_bytes_min(limits, "append"), _frame_bytes_min(limits, "read")
     )

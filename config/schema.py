@@ -147,7 +147,7 @@ class Limits:
     reserved_streams: Annotated[str, Choice(("refuse", "allow"))] = "refuse"
     """Whether holders of the client secret can create streams whose names begin with `$`, other than
     `$cluster` and `$audit`, and whether the streams `.` and `..` can be created. A node upgraded from
-    release 8472666 defaults to `allow`."""
+    release 0.1 defaults to `allow`."""
 
 
 @dataclass(frozen=True)
@@ -160,20 +160,20 @@ class HttpSettings:
 
     msgpack_data: Annotated[str, Choice(("bin", "values"))] = "bin"
     """How msgpack bodies and responses carry JSON data: as JSON text in a bin, byte for byte, or as msgpack
-    values. A node upgraded from release 8472666 defaults to `values`. The same on every node."""
+    values. A node upgraded from release 0.1 defaults to `values`. The same on every node."""
 
     programs_use_any_host: bool = False
     """Whether only browsers must use a known `Host`. Not a key of the file; see `upgraded`."""
 
     compact_retries: bool = False
-    """Whether a retry also matches the compact JSON that release 8472666 stored. Not a key of the file."""
+    """Whether a retry also matches the compact JSON that release 0.1 stored. Not a key of the file."""
 
     trusted_proxies: Annotated[tuple[str, ...], Networks()] = ()
     """The addresses of reverse proxies whose `Forwarded` and `X-Forwarded-...` headers count."""
 
     console: Annotated[bool, Boolean()] = True
     """Whether the node serves the web console at `/ui/`, and accepts requests from the console pages of
-    other members. Nodes of release 103af6a reject a file with this key."""
+    other members. Nodes of release 0.2 reject a file with this key."""
 
 
 @dataclass(frozen=True)
@@ -403,14 +403,14 @@ class Settings:
     left_out: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
     """The dotted keys for which the loader used a default. Not a key of the file."""
     waived: tuple[DeprecatedUse, ...] = field(default=(), compare=False)
-    """What the loader accepted for a cluster upgraded from release 8472666. Not a key of the file."""
+    """What the loader accepted for a cluster upgraded from release 0.1. Not a key of the file."""
     warnings: tuple[str, ...] = field(default=(), compare=False, repr=False)
     """Values that the loader accepted although they look like mistakes. Not a key of the file."""
 
     @property
     def deprecated_client_keys(self) -> tuple[str, ...]:
         """The cluster secrets, which clients may use until the file sets a `client_secret`. Two example
-        secrets do not count: both are public, and the examples of release 8472666 had only `secret`."""
+        secrets do not count: both are public, and the examples of release 0.1 had only `secret`."""
         if self.secret.startswith(EXAMPLE_SECRET) and self.client_secret.startswith(EXAMPLE_SECRET):
             return (self.secret,)
         is_named = self.client_secret and "client_secret" not in self.left_out

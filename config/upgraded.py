@@ -1,4 +1,4 @@
-"""Recognizes the data directories of release 8472666, whose configuration files stay valid.
+"""Recognizes the data directories of release 0.1, whose configuration files stay valid.
 
 The loader cannot open a database, which a running node has locked. It reads two files of the directory:
 `FORMAT`, and `MIGRATED`, which the migration to log format 2 leaves.
@@ -20,7 +20,7 @@ _CHECKPOINTS_MAX = 1000
 
 
 def is_upgraded(directory: Path, cluster_id: str, node_id: str) -> bool:
-    """Whether release 8472666 created `directory` for this node."""
+    """Whether release 0.1 created `directory` for this node."""
     try:
         found = json.loads((directory / _FORMAT).read_bytes())
         is_old = found["format"] == _LOG_FORMAT_1 or (directory / _MIGRATED).exists()
@@ -31,7 +31,7 @@ def is_upgraded(directory: Path, cluster_id: str, node_id: str) -> bool:
 
 def data_dir_of(folder: Path, written: Path, cluster_id: str, node_id: str) -> Path:
     """Resolve a node's `data_dir`. A relative path starts at `folder`, the config file's directory. Release
-    8472666 started at the working directory; its data is used if `folder` has none."""
+    0.1 started at the working directory; its data is used if `folder` has none."""
     usual = folder / written
     if not os.path.exists(usual / _FORMAT) and is_upgraded(written, cluster_id, node_id):
         return Path(os.path.abspath(written))
@@ -40,7 +40,7 @@ def data_dir_of(folder: Path, written: Path, cluster_id: str, node_id: str) -> P
 
 def with_old_defaults(settings: Settings) -> tuple[Settings, list[str]]:
     """The settings of a node whose data was migrated, and the rows of `compat.FORMS` that they use. Where
-    the file leaves a newer key out, the node behaves as release 8472666 did."""
+    the file leaves a newer key out, the node behaves as release 0.1 did."""
     http, limits, forms = settings.http, settings.limits, [waiver.form for waiver in settings.waived]
     if "http.allowed_hosts" in settings.left_out:
         http = replace(http, programs_use_any_host=True)

@@ -85,7 +85,7 @@ TIMER_SLACK_NS = 1_000
 
 
 class SettingsRefused(InvalidRequest):
-    """The config file is valid only for a cluster that was upgraded from release 8472666."""
+    """The config file is valid only for a cluster that was upgraded from release 0.1."""
 
 
 def run_node(
@@ -345,7 +345,7 @@ def _tune_memory() -> None:
 
 
 def _settings_for(storage: Storage, settings: Settings, log: FilteringBoundLogger) -> Settings:
-    """Only a node whose data was migrated from release 8472666 may run with what that release allowed."""
+    """Only a node whose data was migrated from release 0.1 may run with what that release allowed."""
     if storage.get_meta(MIGRATED_FROM):
         settings, forms = with_old_defaults(settings)
         for form in forms:

@@ -45,7 +45,7 @@ from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
 _CONTINUES = "..."
-"""Part of the cursor, because the `import` of 103af6a rejects unknown fields."""
+"""Part of the cursor, because the `import` of 0.2 rejects unknown fields."""
 
 
 class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -59,7 +59,7 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     events: dict[str, Any]
     """The selection options; empty for all events."""
     whole_streams: bool
-    """Whether the export has every event of its streams that is not deleted. Release 74fe1e89 also wrote
+    """Whether the export has every event of its streams that is not deleted. Release 0.3 also wrote
     false if the cluster had any deletion."""
 
     @property
@@ -71,7 +71,7 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 def new_export_id(founding_id: str) -> str:
     """A random UUID of version 8 that ends in a digest of the founding id. The header has no field for that
-    id, because the `import` of 103af6a rejects unknown fields."""
+    id, because the `import` of 0.2 rejects unknown fields."""
     drawn = str(uuid4())
     if not founding_id:
         return drawn
@@ -129,7 +129,7 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
 
     @property
     def continues(self) -> bool:
-        """Whether the export had more events to write. Release 103af6a never says so."""
+        """Whether the export had more events to write. Release 0.2 never says so."""
         return self.cursor.endswith(_CONTINUES)
 
     @property

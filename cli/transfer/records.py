@@ -31,7 +31,7 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
     """The newest record of each stream that the user may read, and its erasures, from version `first` on.
     A later truncation removes an erasure from the state, but `import --undelete` must still know of it.
 
-    Raises `AccessDenied` if a node of release 74fe1e89 or older serves a user without the role `ops`.
+    Raises `AccessDenied` if a node of release 0.3 or older serves a user without the role `ops`.
     """
     name = deletions_stream(partition, partitions)
     try:

@@ -45,7 +45,7 @@ def founding_terms(founding: ClusterMap, restored: str) -> dict[str, str]:
 def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[str, str]) -> str:
     """Why two nodes cannot found a cluster together, and what to do; empty if there is no such reason.
 
-    A node that does not intend to found, or runs 103af6a, has no terms. Two different lists of nodes are
+    A node that does not intend to found, or runs 0.2, has no terms. Two different lists of nodes are
     not judged here: one of the two may be joining the other's cluster.
     """
     if not ours or (theirs and theirs.get("nodes") != ours["nodes"]):

@@ -61,7 +61,7 @@ def without_copy(now: ClusterMap, gone: Collection[str]) -> list[int]:
 
 def above_logs(now: ClusterMap, highest: int) -> ClusterMap:
     """The same version with an offset, if it has none and would assign a number up to `highest`, which a
-    log contains. Commit 103af6a leaves such maps: it restores without an offset, and drops the field."""
+    log contains. Release 0.2 leaves such maps: it restores without an offset, and drops the field."""
     if now.copy_offset or highest <= now.version:
         return now
     named = (copy_of(name) for row in now.replicas for name in row)

@@ -94,9 +94,9 @@ class PeerPart(NamedTuple):
     start: Start
     log_ends: tuple[LogEnd, ...]
     origin: Origin | None = None
-    """None from a node of commit 103af6a."""
+    """None from a node of release 0.2."""
     formats: Reports | None = None
-    """The log formats that the members can read. None from a node of commit 103af6a."""
+    """The log formats that the members can read. None from a node of release 0.2."""
 
     def listed(self) -> list[Any]:
         """The array that WELCOME and IDENTITY carry."""
@@ -123,7 +123,7 @@ class WelcomeBody:
     founding_id: str = ""
     """For clients; a peer finds it in `peer`."""
     compiled: bool | None = None
-    """For peers: whether the acceptor runs compiled code. None from a node of commit 103af6a."""
+    """For peers: whether the acceptor runs compiled code. None from a node of release 0.2."""
     log_format: int = FORMAT
     """For clients: the newest log format that the acceptor knows."""
 
@@ -148,7 +148,7 @@ class IdentityBody(NamedTuple):
     asks: int
     """The number of the acceptor's start that the dialler remembers; 0: none."""
     listens_at: tuple[str, int, int] | None = None
-    """The dialler's host, port and HTTP port. None from a node of commit 103af6a."""
+    """The dialler's host, port and HTTP port. None from a node of release 0.2."""
 
     def listed(self) -> tuple[Any, ...]:
         told = (Kind.IDENTITY, self.node_id, self.peer.listed(), self.answer, self.asks)

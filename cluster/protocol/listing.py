@@ -4,8 +4,8 @@ The HTTP API and clients send all of `questions` in parallel, and pass the pages
 spread evenly over the partitions, so a page from each that is somewhat larger than its share is nearly
 always enough. Otherwise each further page is twice as large.
 
-A listed stream has no field for its first version, and release 103af6a rejects further fields. So a caller
-asks for first versions by adding `_WITH_FIRST_VERSIONS` to its `limit`, which a node of 103af6a only reads
+A listed stream has no field for its first version, and release 0.2 rejects further fields. So a caller
+asks for first versions by adding `_WITH_FIRST_VERSIONS` to its `limit`, which a node of 0.2 only reads
 as a large limit. The row of each truncated stream is then followed by a row that has the same name, the
 first version in place of the current one, and no times.
 """

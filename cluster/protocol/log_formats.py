@@ -1,6 +1,6 @@
 """Tells peers which log format each member can read.
 
-Deletion records, rewritten entries and gaps have log format 3, which release 103af6a cannot read. In a
+Deletion records, rewritten entries and gaps have log format 3, which release 0.2 cannot read. In a
 handshake, each peer sends what it knows about every member, so that a node also learns about members that
 are down. A peer that sends nothing reads format 2. `node.bootstrap.member_formats` stores the reports.
 """
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 from allsource.cluster.protocol.incarnations import Start
 
 FORMAT_HEADER = "X-Allsource-Log-Format"
-"""The HTTP header with the format of a node that asks to join. 103af6a rejects unknown body fields."""
+"""The HTTP header with the format of a node that asks to join. 0.2 rejects unknown body fields."""
 
 
 class Report(NamedTuple):

@@ -2,7 +2,7 @@
 
 Nodes that start from one file share `cluster_id` and keys, even if they belong to two clusters that were
 founded one after the other. The founding id (`cluster.membership.founding`) tells such clusters apart.
-Nodes of commit 103af6a neither send nor read an `Origin`.
+Nodes of release 0.2 neither send nor read an `Origin`.
 """
 
 from __future__ import annotations

@@ -139,7 +139,7 @@ class Bootstrap:
         """Empty until this node has founded the cluster, or has read its first map."""
         self.conflict = (meta.get_meta(_CONFLICT) or b"").decode()
         """Why this directory must not serve: another cluster has a member with its name. Usually empty."""
-        if began is not None and not self.founding_id:  # founded by 103af6a
+        if began is not None and not self.founding_id:  # founded by 0.2
             with suppress(DiskFull):  # the node reads it from the first map later
                 self.learn_founding_id(founding_id(ClusterMap.decode(began)))
         self._known: dict[str, Start] = {}

@@ -1,6 +1,6 @@
 """Keeps deletion records away from members that cannot read them.
 
-Until a store has deletions, a node of release 103af6a may be a member, and blocks all deletion. From then
+Until a store has deletions, a node of release 0.2 may be a member, and blocks all deletion. From then
 on, such a node is refused instead. What each member could read at its newest known start is stored, so a
 member that is down does not block deletion if it was upgraded before it stopped.
 """
@@ -62,7 +62,7 @@ class MemberFormats:
         report = self._known.get(self._replica_of(node))
         met = self._bootstrap.remembered().get(node)
         if report is None or (met is not None and met.incarnation > report.incarnation):
-            return None  # this node ran 103af6a when it met that start
+            return None  # this node ran 0.2 when it met that start
         return report.log_format
 
     def _replica_of(self, node: str) -> str:

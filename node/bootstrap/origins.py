@@ -125,7 +125,7 @@ class Origins:
         """See `OriginCheck.check_dialler`."""
         bootstrap, me = self._bootstrap, self._me
         if origin is None:
-            # A node of 103af6a has logs only as a member, and dials only the members of its cluster.
+            # A node of 0.2 has logs only as a member, and dials only the members of its cluster.
             if has_logs and bootstrap.may_found and len(bootstrap.map.members) == 1:
                 self._conflict(f"node {node_id}", _UNKNOWN)
             return
@@ -169,7 +169,7 @@ class Origins:
             raise ProtocolError(FOUNDERS_DIFFER, reason)
 
     def refused_by_dialler(self, code: str, message: str) -> None:
-        """See `OriginCheck.refused_by_dialler`. This is how a node of 103af6a reports a wiped node.
+        """See `OriginCheck.refused_by_dialler`. This is how a node of 0.2 reports a wiped node.
 
         Such a node says the same about a replacement that it has not heard of yet. So the report counts
         only against a node that could found a cluster, or has founded one and is its only member.
@@ -233,7 +233,7 @@ class Origins:
     def look(self, pages: LogReader, commit: int) -> None:
         """Called regularly while this node is a member; `commit` is that of the cluster map's partition.
 
-        A node that is not a founder usually learns the founding id from a peer. In a cluster from 103af6a
+        A node that is not a founder usually learns the founding id from a peer. In a cluster from 0.2
         whose founders are all gone, no peer knows it, and each node computes it from the first map.
         """
         bootstrap = self._bootstrap

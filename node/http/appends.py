@@ -125,7 +125,7 @@ def request_of(
 
 
 def as_format_1_stored(request: AppendRequest) -> AppendRequest:
-    """The request with its JSON data and metadata encoded again, as the HTTP API of 8472666 stored them."""
+    """The request with its JSON data and metadata encoded again, as the HTTP API of 0.1 stored them."""
 
     def encoded_again(part: AppendPart) -> AppendPart:
         events = [

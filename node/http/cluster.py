@@ -47,7 +47,7 @@ CHANGE_BYTES_MAX = 64 << 10
 
 Change = Callable[[ClusterMap], ClusterMap]
 OldNodeCheck = Callable[[str], Awaitable[None]]
-"""Raises `UpgradeRequired` if this node, which runs release 103af6a, must not join."""
+"""Raises `UpgradeRequired` if this node, which runs release 0.2, must not join."""
 
 
 class Controller(Protocol):

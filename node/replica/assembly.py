@@ -293,7 +293,7 @@ def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, 
 
 
 def _founding_history(context: ReplicaContext) -> int:
-    """The history of this cluster's new logs. There is none while a member runs release 103af6a, which
+    """The history of this cluster's new logs. There is none while a member runs release 0.2, which
     would reject the tokens that name it."""
     founded = context.storage.get_meta(FOUNDING_ID)
     return history_id(founded) if founded and context.deletion_refusal() is None else ORIGIN

@@ -65,7 +65,7 @@ class _Stored(NamedTuple):
     cleared: tuple[tuple[int, int, int], ...] = ()
     """What that purge covered: the partition, the replica's number and its last cleared record."""
     clean_since_s: int = 0
-    """When it ended. Only release 74fe1e89 reads this."""
+    """When it ended. Only release 0.3 reads this."""
 
 
 class _Absent(NamedTuple):

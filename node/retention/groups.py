@@ -2,7 +2,7 @@
 
 A group exists until it is deleted, with or without members. Each claim of a partition records the prefix
 that the member follows (`groups.scope_mark`). Without such a record for the current claim, the group counts
-as following every stream: it was reset, has not claimed the partition yet, or runs release 103af6a.
+as following every stream: it was reset, has not claimed the partition yet, or runs release 0.2.
 """
 
 from __future__ import annotations

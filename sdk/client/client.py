@@ -412,7 +412,7 @@ class Client:
         except (InvalidRequest, AccessDenied) as error:
             if repr(request.parts[0].stream) not in error.message:
                 raise
-        # A node of release 103af6a took the request for an append to a reserved stream.
+        # A node of release 0.2 took the request for an append to a reserved stream.
         raise outdated_nodes(await self.cluster())
 
     def _append(

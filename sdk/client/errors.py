@@ -36,7 +36,7 @@ class UnreadableAnswer(Unavailable):
 
 
 def outdated_nodes(view: Mapping[str, Any]) -> UpgradeRequired:
-    """The error for a deletion that a node of release 103af6a has rejected. Such a node's own view of the
+    """The error for a deletion that a node of release 0.2 has rejected. Such a node's own view of the
     cluster reports no log formats, so it reveals only itself."""
     reported = [node for node in view["nodes"] if "log_format" in node]
     outdated = [node["id"] for node in reported if (node["log_format"] or 0) < FORMAT_WITH_DELETIONS]

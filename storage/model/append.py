@@ -575,7 +575,7 @@ def skipped_versions(request: AppendRequest, log: Log) -> list[NewAppend]:
     """The appends that must precede an accepted deletion, in its entry, if it skips versions.
 
     They are what scavenging leaves of deleted events: a hollow part at the stream's first version, and one
-    at its last. So a skip takes at most two positions, and the nodes of 74fe1e89 can replicate it.
+    at its last. So a skip takes at most two positions, and the nodes of 0.3 can replicate it.
     """
     command = deletion_in(request)
     if command is None:

@@ -1,4 +1,4 @@
-"""Deprecated: the functions that release 8472666 had for blobs. `chunks` replaces them.
+"""Deprecated: the functions that release 0.1 had for blobs. `chunks` replaces them.
 
 A blob is the packed events of one stream, in the layout of an uncompressed chunk of any length.
 """

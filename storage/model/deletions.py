@@ -77,7 +77,7 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     def as_recorded(self) -> Deletion:
         """The command as its record holds it. The record's state has the effect of the last two fields,
-        which release 74fe1e89 cannot read."""
+        which release 0.3 cannot read."""
         return msgspec.structs.replace(self, skip_to=0, deleted_at=0)
 
     def encode(self) -> bytes:

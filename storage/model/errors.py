@@ -136,7 +136,7 @@ class HistoryChanged(InvalidRequest):
     code = "history_changed"
 
     def to_wire(self) -> list[Any]:
-        """Travels as `invalid`: release 103af6a would take an unknown code for a reason to retry."""
+        """Travels as `invalid`: release 0.2 would take an unknown code for a reason to retry."""
         return [InvalidRequest.code, self.message, {**self.details, _SUBCODE: self.code}]
 
 
@@ -214,7 +214,7 @@ class StreamDeleted(Rejected):
         )
 
     def to_wire(self) -> list[Any]:
-        """Travels as `not_found`: release 103af6a would take an unknown code for a reason to retry. Its
+        """Travels as `not_found`: release 0.2 would take an unknown code for a reason to retry. Its
         subscriptions would take `not_found` for an empty stream, so a long poll gets `invalid`."""
         code = InvalidRequest.code if self.details.get("long_poll") else NotFound.code
         return [code, self.message, {**self.details, _SUBCODE: self.code}]

@@ -57,7 +57,7 @@ class Definition(msgspec.Struct, frozen=True):
     by: str = ""
     """The member that stored it."""
     filter: GroupFilter | None = None
-    """None after `reset_filter`, and in a group that only members of 74fe1e89 or earlier have joined."""
+    """None after `reset_filter`, and in a group that only members of 0.3 or earlier have joined."""
     widened_from: tuple[GroupFilter, ...] = ()
 
 

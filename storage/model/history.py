@@ -4,7 +4,7 @@ A restore and `unsafe-recover` continue a log from a point before its real end, 
 indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
 configuration entry that starts it (`forced`) carries a random id. A new cluster or store reuses all numbers
 of the one that it replaces, so it starts a history too, before its first event. The stores that commit
-74fe1e89 and earlier ones created all begin in the history `ORIGIN`.
+0.3 and earlier ones created all begin in the history `ORIGIN`.
 
 A history id is used by one log only, and a log is linear within a history. So two logs that have the same
 history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
@@ -35,7 +35,7 @@ class Fork(NamedTuple):
     after: int
     history: int
     cause: str = ""
-    """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. Commit 74fe1e89 records none, and reads
+    """`FOUNDED`, `CONTINUED`, or empty if it was not recorded. Release 0.3 records none, and reads
     only pairs (`pairs_of`)."""
 
 
@@ -44,7 +44,7 @@ Lineage = Sequence[Fork]
 
 
 def history_id(entropy: bytes) -> int:
-    """A history id that depends on these bytes alone. It is never 1, which restores of 74fe1e89 used."""
+    """A history id that depends on these bytes alone. It is never 1, which restores of 0.3 used."""
     return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
 
 
@@ -73,7 +73,7 @@ def lineage_in(details: Mapping[str, Any]) -> Lineage:
 def founding_of(lineage: Lineage) -> Lineage:
     """The lineage before any restore or recovery.
 
-    A position that was saved without a history is taken to have this one. The library of commit 103af6a
+    A position that was saved without a history is taken to have this one. The library of release 0.2
     saves such positions, also of a new cluster, and they must stay valid there.
     """
     return tuple([fork for fork in lineage[:1] if fork.cause == FOUNDED])

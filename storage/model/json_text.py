@@ -29,7 +29,7 @@ def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes
     """A Python value as compact JSON in UTF-8. Raises `InvalidRequest`, which calls the value `what`.
 
     `lenient`: with a `DeprecationWarning`, turn keys into strings and escape an unpaired surrogate, as
-    release 8472666 did. Two keys that become the same string are still refused.
+    release 0.1 did. Two keys that become the same string are still refused.
     """
     try:
         raw = _encode_quickly(value)  # it rejects cycles, but accepts types that JSON lacks
@@ -50,12 +50,12 @@ def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes
 
 
 def json_bytes(value: Any) -> bytes:
-    """`json_of` as release 8472666 offered it."""
+    """`json_of` as release 0.1 offered it."""
     return json_of(value, lenient=True)
 
 
 def compacted(raw: bytes) -> bytes:
-    """JSON text as release 8472666 stored it: parsed and encoded again. Other bytes are unchanged."""
+    """JSON text as release 0.1 stored it: parsed and encoded again. Other bytes are unchanged."""
     try:
         return _encode_leniently(parse_json(raw, ""))
     except (InvalidRequest, ValueError, RecursionError):

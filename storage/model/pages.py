@@ -69,7 +69,7 @@ class ReadPartition(NamedTuple):
 
 WITH_NOTICES = "$WithNotices"
 """Among a `ReadPartition`'s `not_types`, it also selects the deletion records of the streams with its
-`prefix`. It is no field, because a node of 103af6a rejects a request with further fields."""
+`prefix`. It is no field, because a node of 0.2 rejects a request with further fields."""
 
 
 class ReadTag(NamedTuple):
@@ -142,7 +142,7 @@ _NO_EVENTS = Chunk(0, 1, PLAIN, b"\x90")
 
 def deletion_summary(deleted: int, first_version: int = 1) -> Run:
     """The run without events that ends a page which deletions affect. It holds the number of `deleted`
-    events that the page passed over, and the stream's first version. Clients of 103af6a reject it."""
+    events that the page passed over, and the stream's first version. Clients of 0.2 reject it."""
     return Run("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
 
 

@@ -153,7 +153,7 @@ class GroupRewind:
             elif is_late and group in self._groups:
                 self._groups[group] = min(self._groups[group][0], mark.position), mark
             elif is_late and self._is_scavenged and not sets_position(marks):
-                self._groups[group] = 0, mark  # release 74fe1e89 pruned all earlier moves
+                self._groups[group] = 0, mark  # release 0.3 pruned all earlier moves
             else:
                 self._groups[group] = mark.position, mark
 

@@ -66,7 +66,7 @@ _SCHEMA = """
 _VERSION = "SELECT coalesce(max(version), 0) FROM allsource_migrations"
 _IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'events'::regclass"
 _ADD_TYPES = "ALTER TABLE deleted_parts ADD COLUMN event_types text[]"
-"""No migration, because 74fe1e89 works with the column, and would refuse a migration."""
+"""No migration, because 0.3 works with the column, and would refuse a migration."""
 _HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
@@ -264,7 +264,7 @@ async def allow_deletions(connection: Any, target: Target) -> None:
 
 
 async def _keep_deleted_types(connection: Any, target: Target) -> None:
-    """Add the optional column to a schema in which 74fe1e89 made the first deletion."""
+    """Add the optional column to a schema in which 0.3 made the first deletion."""
     if await connection.fetchval(HAS_TYPES) is not False:
         return
     try:

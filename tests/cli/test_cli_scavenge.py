@@ -147,10 +147,10 @@ async def test_a_partition_that_moved_away_is_erased_from_its_old_node(nodes, tm
 async def test_the_command_says_when_it_ends_the_option_to_roll_back(nodes, capsys):
     for option in ("--dry-run", "--wait"):
         assert await allsource(nodes, "scavenge", option) == 0
-        assert "103af6a" in capsys.readouterr().err
+        assert "release 0.2" in capsys.readouterr().err
     await erase_a_marker(nodes)
     assert await allsource(nodes, "scavenge", "--wait") == 0
-    assert "103af6a" not in capsys.readouterr().err
+    assert "release 0.2" not in capsys.readouterr().err
 
 
 async def test_a_dry_run_and_bad_arguments_start_nothing(nodes, capsys):

@@ -40,7 +40,7 @@ from allsource.storage.subscriptions.subscription import OnDeleted
 ERROR_CHARACTERS_MAX = 1000
 CRASHED = "members crashed while they handled it"
 """Part of the error of an event that was parked for crashes. A link cannot have a key for that, because
-release 103af6a rejects unknown keys."""
+release 0.2 rejects unknown keys."""
 STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
 REWRITE_LINKS_MAX = 1000
