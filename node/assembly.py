@@ -288,7 +288,7 @@ def build_node(
                 loop,
                 clocks,
                 seed=int.from_bytes(os.urandom(8), "big"),
-                are_shared=shares.compete,
+                has_many_users=shares.compete,
                 tag_bytes_of=lambda user: accounts.limits_of(user).tag_bytes,
                 deletion_refusal=formats.deletion_refusal,
             )

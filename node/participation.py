@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
@@ -66,7 +66,7 @@ class UnjoinedNode:
     def messages(self, peer: str, messages: list[Message]) -> None:
         """Drop the messages."""
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """Drop the heartbeat."""
 
     def connected(self, peer: str, incarnation: int) -> None:

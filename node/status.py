@@ -323,7 +323,7 @@ class NodeStatus:
         """Appends that the ingest queue can hold."""
         return self._queue.capacity
 
-    def partition_figures(self) -> Iterable[PartitionMetrics]:
+    def partition_metrics(self) -> Iterable[PartitionMetrics]:
         """Metrics of the partitions hosted here, except the cluster map's partition."""
         member = self._member()
         if member is not None:
@@ -341,7 +341,7 @@ class NodeStatus:
         """The age of the newest backup that this node knows of, or NaN."""
         return backup_age_s(self._storage, time.time())
 
-    def group_figures(self) -> Mapping[str, GroupMetrics]:
+    def group_metrics(self) -> Mapping[str, GroupMetrics]:
         """Metrics of the consumer groups that this node coordinates, including those without members."""
         member = self._member()
         if member is None:
@@ -356,7 +356,7 @@ class NodeStatus:
         }
         return {**busy, **measured}
 
-    def membership_figures(self) -> MembershipMetrics:
+    def membership_metrics(self) -> MembershipMetrics:
         """Metrics of the cluster map in use, and of the reassignments in progress."""
         newest, moves = self._map(), self._moves()
         members = Counter(one.state.value for one in newest.members)
@@ -368,7 +368,7 @@ class NodeStatus:
             len(self._unavailable(self._member())),
         )
 
-    def retention_figures(self) -> RetentionMetrics:
+    def retention_metrics(self) -> RetentionMetrics:
         """What retention has deleted, and what consumer groups hold back."""
         member, held, by_parked = self._member(), Counter[str](), Counter[str]()
         if member is None:
@@ -379,7 +379,7 @@ class NodeStatus:
         retention = member.retention
         return RetentionMetrics(retention.deleted_events, held, by_parked, retention.stored.suspended)
 
-    def clock_figures(self) -> ClockMetrics:
+    def clock_metrics(self) -> ClockMetrics:
         """The state of the clocks."""
         member = self._member()
         return member.clock_watch.figures if member is not None else ClockMetrics()

@@ -20,7 +20,7 @@ from allsource.cli.bench.report import (
     RATIOS,
     RATIOS_TITLE,
     as_json,
-    earlier_figures,
+    earlier_metrics,
     markdown,
     ratios,
     row,
@@ -120,7 +120,7 @@ def bench(
         raise click.UsageError("--grow and --backend are for a cluster that the benchmark starts")
     if grow_to and (names or against):
         raise click.UsageError("--grow runs its own measurements: leave out --workload and --against")
-    before = None if against is None else earlier_figures(against.name, _text_of(against))
+    before = None if against is None else earlier_metrics(against.name, _text_of(against))
     chosen = [name for name in WORKLOADS if name in (names or WORKLOADS)]
     if running:
         chosen = [name for name in chosen if name != "kill-owner"]

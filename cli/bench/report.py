@@ -59,7 +59,7 @@ RATIOS = ("workload", "throughput", "p50", "p99", "server CPU", "client CPU")
 _COMPARED = ("per_second", "p50_ms", "p99_ms", "server_cpu_s_per_1000", "client_cpu_s_per_1000")
 
 
-def earlier_figures(name: str, text: str) -> dict[str, dict[str, Any]]:
+def earlier_metrics(name: str, text: str) -> dict[str, dict[str, Any]]:
     """The results in what `--json` printed, by workload; `name` is the file's."""
     try:
         return {one["workload"]: one for one in json.loads(text)["results"]}

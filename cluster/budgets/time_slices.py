@@ -41,8 +41,8 @@ class Scheduler:
     """Runs all work immediately. It replaces `TimeSlices` where no time passes within a loop iteration: in
     simulations and some tests."""
 
-    def __init__(self, are_shared: Callable[[], bool] = lambda: False) -> None:
-        self.are_shared = are_shared
+    def __init__(self, has_many_users: Callable[[], bool] = lambda: False) -> None:
+        self.has_many_users = has_many_users
         """Whether several users are competing."""
 
     def add(self, worker: Worker, user: str = "") -> None:
@@ -64,9 +64,9 @@ class TimeSlices(Scheduler):
         call_soon: Callable[[Callable[[], None]], object],
         now_us: Callable[[], int],
         budget_us: int,
-        are_shared: Callable[[], bool] = lambda: False,
+        has_many_users: Callable[[], bool] = lambda: False,
     ) -> None:
-        super().__init__(are_shared)
+        super().__init__(has_many_users)
         self._call_soon = call_soon
         self.now_us = now_us
         self._budget_us = budget_us
@@ -104,11 +104,11 @@ class TimeSlices(Scheduler):
         self._end_us -= cost_us
 
     def _has_to_wait(self, user: str) -> bool:
-        return user in self._waiting if user and self.are_shared() else len(self._waiting) > 0
+        return user in self._waiting if user and self.has_many_users() else len(self._waiting) > 0
 
     def _open(self) -> None:
         self.is_open = True
-        budget_us = min(self._budget_us, SHARED_US) if self.are_shared() else self._budget_us
+        budget_us = min(self._budget_us, SHARED_US) if self.has_many_users() else self._budget_us
         now = self.time_us = self.now_us()
         if now - self._end_us > MEMORY_US and not self._waiting:
             self._waiting = FairQueue()
@@ -118,7 +118,7 @@ class TimeSlices(Scheduler):
     def _next(self) -> None:
         """Start the next time slice. If users compete, let newly arrived work go first: the core must
         confirm a read before it can be queued here."""
-        if self._waiting and self.are_shared():
+        if self._waiting and self.has_many_users():
             self._call_soon(self._work)
         else:
             self._work()

@@ -7,7 +7,7 @@ Each node has its own view of the cluster, and placement depends on that view. W
 link cut, two nodes may each consider the other the preferred leader. They would pass a partition back and
 forth forever, adding a no-op to the log each time. A transfer therefore needs consent (rule 36): the leader
 must see the other node as the preferred leader, *and* that node must say so in its heartbeats
-(`GroupBeat.wants`). Nodes with stable views then cannot pass a partition around: the recipient wants it,
+(`GroupStatus.wants`). Nodes with stable views then cannot pass a partition around: the recipient wants it,
 and a node that wants a partition does not give it away.
 
 A node wants a partition only if it could keep the leadership. It must exchange heartbeats with a majority
@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.leadership import Leadership
-from allsource.cluster.consensus.messages import Beat
+from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.consensus.progress import REPLICATE
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
@@ -86,7 +86,7 @@ class Balance:
         self._heard_by.discard(peer)
         self._wanted_by.pop(peer, None)
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """Record whether the peer hears this node, and which partitions it wants to lead."""
         if self._node_id in beat.hears:
             self._heard_by.add(peer)

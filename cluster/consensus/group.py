@@ -26,8 +26,8 @@ from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
     CommitNotice,
-    GroupBeat,
     GroupMessage,
+    GroupStatus,
     Message,
     RequestVote,
     Role,
@@ -131,7 +131,7 @@ class Group:
         elif isinstance(message, TimeoutNow):
             self._on_timeout_now(sender, message, now)
 
-    def beat(self, sender: str, line: GroupBeat, now: int) -> None:
+    def beat(self, sender: str, line: GroupStatus, now: int) -> None:
         """Handle the group's item in a peer's heartbeat, which serves as the Raft heartbeat.
 
         It counts as contact with the leader only in the same term (rule 25). It counts as contact with a
@@ -159,7 +159,7 @@ class Group:
                 self._forget_leader(now)  # it stepped down or restarted
 
     def _on_follower_heartbeat(
-        self, leadership: Leadership, sender: str, line: GroupBeat, now: int
+        self, leadership: Leadership, sender: str, line: GroupStatus, now: int
     ) -> None:
         replica = replica_name(sender, line.copy)
         if line.leader == self.node_id:

@@ -151,7 +151,7 @@ def size_of(message: Message) -> int:
     return sum([len(entry.record) for entry in message.entries]) if isinstance(message, Append) else 0
 
 
-class GroupBeat(NamedTuple):
+class GroupStatus(NamedTuple):
     """One group's state in a heartbeat."""
 
     partition: int
@@ -170,7 +170,7 @@ class GroupBeat(NamedTuple):
     """The sender leads, and the committed voters are those that its newest map names."""
 
 
-class Beat(NativeStruct):
+class Heartbeat(NativeStruct):
     """A node's heartbeat: it is alive, its disk makes progress, and this is the state of its groups.
 
     A heartbeat counts for a group only if the terms match (rule 25), which is checked for each item of
@@ -179,7 +179,7 @@ class Beat(NativeStruct):
 
     sequence: int
     """Increases with each heartbeat, also across restarts: it starts at `incarnation << 32`."""
-    groups: list[GroupBeat]
+    groups: list[GroupStatus]
     leaving: bool = False
     """The sender is shutting down."""
     yields: bool = False
@@ -261,7 +261,7 @@ class Ready(NativeStruct):
        call `persisted(number)` when it has returned."""
     number: int = 0
     """The number of this write; 0 if it needs no sync."""
-    beats: dict[str, Beat] = field(default_factory=dict)
+    beats: dict[str, Heartbeat] = field(default_factory=dict)
     """3. Send these on the heartbeat connections."""
     changes: list[RoleChange] = field(default_factory=list)
     """4. Update the router, fail the pending responses of lost leaderships, and log the changes."""

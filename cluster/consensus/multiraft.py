@@ -27,11 +27,11 @@ from allsource.cluster.consensus.log import LogReader
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
-    Beat,
     CommitNotice,
     Damage,
     Echo,
-    GroupBeat,
+    GroupStatus,
+    Heartbeat,
     Message,
     NodeMessage,
     ReadRound,
@@ -282,7 +282,7 @@ class MultiRaft(Environment):
         if agreed:
             self._send(sender, ReadRoundReply(ask.round, agreed))
 
-    def receive_beat(self, sender: str, beat: Beat, now: int) -> None:
+    def receive_beat(self, sender: str, beat: Heartbeat, now: int) -> None:
         """Handle a heartbeat from a peer. Raises `ProtocolViolation`.
 
         A heartbeat that arrives after a newer one is ignored: it might predate its sender's election, and
@@ -797,7 +797,7 @@ class MultiRaft(Environment):
         if peer in self._peers:
             self._out.setdefault(peer, []).append(message)
 
-    def _make_beats(self) -> dict[str, Beat]:
+    def _make_beats(self) -> dict[str, Heartbeat]:
         self._beat_sequence += 1
         hears = tuple([peer for peer in self._peers if self.reaches(peer)])
         may_lead = self.may_campaign() and not self._moves.is_arriving(self.groups.values())
@@ -805,13 +805,13 @@ class MultiRaft(Environment):
         damaged = self.damaged[self.node_id]
         readiness = self._readiness
         leaving, yields = readiness is Readiness.LEAVES, readiness is Readiness.YIELDS
-        beat = Beat(
+        beat = Heartbeat(
             self._beat_sequence, lines, leaving, yields, hears, damaged, map_version=self.map_version
         )
         return dict.fromkeys(self._peers, beat)
 
-    def _line(self, group: Group, may_lead: bool) -> GroupBeat:
-        return GroupBeat(
+    def _line(self, group: Group, may_lead: bool) -> GroupStatus:
+        return GroupStatus(
             group.partition,
             group.term,
             group.leader or "",

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.messages import Beat
+from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.consensus.progress import REPLICATE, Progress
 from allsource.cluster.consensus.reconfiguration import next_configuration
 from allsource.cluster.membership.replica_names import node_of
@@ -155,7 +155,7 @@ class Moves:
             return list(target)
         return [leadership.kept_by(node_of(replica)) or replica for replica in target]
 
-    def heard(self, peer: str, beat: Beat) -> None:
+    def heard(self, peer: str, beat: Heartbeat) -> None:
         """Record which of the groups that the peer leads are settled, according to its heartbeat."""
         terms = {line.partition: line.term for line in beat.groups if line.settled}
         self._reports[peer] = _Report(beat.map_version, terms)

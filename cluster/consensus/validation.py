@@ -16,7 +16,7 @@ from allsource.cluster.consensus.messages import (
     AppendReply,
     CommitNotice,
     EchoReply,
-    GroupBeat,
+    GroupStatus,
     RequestVote,
 )
 from allsource.storage.model.entry import GAP, Entry, make_gap
@@ -142,7 +142,7 @@ def check_vote(ask: RequestVote) -> None:
         )
 
 
-def check_commit(report: CommitNotice | GroupBeat) -> None:
+def check_commit(report: CommitNotice | GroupStatus) -> None:
     """Reject an impossibly high commit index."""
     if report.commit > INDEX_MAX:
         raise ProtocolViolation(f"partition {report.partition}: implausible commit index {report.commit}")

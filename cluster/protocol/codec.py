@@ -26,10 +26,10 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    GroupHeartbeat,
     Lag,
     ListStreams,
     MarkState,
-    MemberBeat,
     MemberShare,
     OnBehalf,
     PartitionPage,
@@ -221,7 +221,7 @@ REQUESTS = (
     _request(
         Op.GROUP_BEAT,
         "beat in a group",
-        MemberBeat,
+        GroupHeartbeat,
         {
             "group": STR,
             "member": STR,

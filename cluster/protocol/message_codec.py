@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
-    Beat,
     CommitNotice,
     Echo,
     EchoReply,
-    GroupBeat,
+    GroupStatus,
+    Heartbeat,
     Message,
     ReadRound,
     ReadRoundReply,
@@ -111,7 +111,7 @@ SHARE = Shape("a share", tuple, {"partition": UINT, "term": UINT})
 AGREED = Shape("an agreed share", tuple, {"partition": UINT, "term": UINT, "copy": UINT}, later={})
 LINE = Shape(
     "a group's line",
-    GroupBeat,
+    GroupStatus,
     {
         "partition": UINT,
         "term": UINT,
@@ -184,7 +184,7 @@ SAMPLE_VALUES_MAX = 64
 
 BEAT = Shape(
     "a beat",
-    Beat,
+    Heartbeat,
     {
         "sequence": UINT,
         "groups": array(LINE, into=list),
@@ -283,12 +283,12 @@ def _are_records(value: object) -> bool:
     return isinstance(value, list) and all(type(record) is bytes for record in value)
 
 
-def encode_beat(beat: Beat) -> bytes:
+def encode_beat(beat: Heartbeat) -> bytes:
     """A whole BEAT payload."""
     return pack(BEAT.listed(beat))
 
 
-def decode_beat(frame: list[Any]) -> Beat:
+def decode_beat(frame: list[Any]) -> Heartbeat:
     """The heartbeat in an unpacked BEAT frame. Raises `ProtocolError`."""
-    beat: Beat = BEAT.read(frame)
+    beat: Heartbeat = BEAT.read(frame)
     return beat

@@ -9,7 +9,7 @@ parts.
 
     session = ServerSession(AcceptorConfig(...), os.urandom(32))   # `receive` yields:
         Established(hello), Requests([(request_id, timeout_ms, request), ...])
-        Messages([message, ...]) and BeatArrived(beat), from peers
+        Messages([message, ...]) and HeartbeatArrived(beat), from peers
     session.reply(request_id, Result | AllsourceError)
 """
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.codec import RequestItem, decode_requests, encode_result
 from allsource.cluster.protocol.fast_decode import quick_requests
@@ -58,20 +58,20 @@ class Messages(NativeStruct, frozen=True):
     items: list[Message]
 
 
-class BeatArrived(NativeStruct, frozen=True):
+class HeartbeatArrived(NativeStruct, frozen=True):
     """A peer's heartbeat."""
 
-    beat: Beat
+    beat: Heartbeat
 
 
-ServerEvent = Established | Requests | Messages | BeatArrived
+ServerEvent = Established | Requests | Messages | HeartbeatArrived
 """The events of the accepting side."""
 
 
 _READERS: dict[Kind, Callable[[list[Any]], ServerEvent]] = {
     Kind.REQUESTS: lambda frame: Requests(decode_requests(frame)),
     Kind.MESSAGES: lambda frame: Messages(decode_messages(frame)),
-    Kind.BEAT: lambda frame: BeatArrived(decode_beat(frame)),
+    Kind.BEAT: lambda frame: HeartbeatArrived(decode_beat(frame)),
 }
 
 
@@ -92,7 +92,7 @@ class PeerSession(ClientSession):
         for message in messages:
             self._messages.add(encode_message(message))
 
-    def beat(self, beat: Beat) -> None:
+    def beat(self, beat: Heartbeat) -> None:
         """Queue a heartbeat (beat channel)."""
         self._ready.append(encode_frame(encode_beat(beat)))
 

@@ -47,7 +47,7 @@ class ReadMark(NamedTuple):
     token: str = ""
 
 
-class MemberBeat(NamedTuple):
+class GroupHeartbeat(NamedTuple):
     """The heartbeat of a consumer group's member.
 
     The member `holds` these partitions, and lags by `behind` positions in them. With `leaves` it is
@@ -119,7 +119,7 @@ class ReadLag(NamedTuple):
 
 LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag
 """The reads that are served from a partition's log alone."""
-ReadRequest = LogRead | MemberBeat
+ReadRequest = LogRead | GroupHeartbeat
 
 
 @dataclass(slots=True, frozen=True)
@@ -168,8 +168,8 @@ class MarkState(NamedTuple):
 
 
 class MemberShare(NamedTuple):
-    """The response to `MemberBeat`: the `partitions` assigned to the member, and the current `holders` of
-    all.
+    """The response to `GroupHeartbeat`: the `partitions` assigned to the member, and the current
+    `holders` of all.
 
     If the group is `paused`, no member is assigned any. `version` is that of the group's stream. When it
     changes, the marks have been modified, and members check that their claims still hold.

@@ -30,9 +30,9 @@ from typing import NamedTuple, Protocol
 
 from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import (
-    Beat,
     Damage,
-    GroupBeat,
+    GroupStatus,
+    Heartbeat,
     Message,
     ReadResult,
     Ready,
@@ -56,7 +56,7 @@ class Links(Protocol):
 
     def send_messages(self, peer: str, messages: list[Message]) -> None: ...
 
-    def send_beat(self, peer: str, beat: Beat) -> None: ...
+    def send_beat(self, peer: str, beat: Heartbeat) -> None: ...
 
     def traffic(self, peer: str) -> Traffic: ...
 
@@ -141,7 +141,7 @@ class Replica:
         """The number of outcomes so far. No commit index or leadership changes without one."""
         self.sample: tuple[int, ...] = ()
         """What the heartbeats report about this node's traffic."""
-        self.sent_groups: Sequence[GroupBeat] = ()
+        self.sent_groups: Sequence[GroupStatus] = ()
         """The groups in the latest heartbeat that was sent."""
         self.is_leader = core.is_leader
         self.can_propose = core.can_propose
@@ -163,13 +163,13 @@ class Replica:
         if self._unwritten is None:
             self.core.receive(peer, messages, self._clock())
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat. Raises `ProtocolViolation`."""
         self.core.receive_beat(peer, beat, self._clock())
         if self._unwritten is not None:
             self._note_leaders(peer, beat)
 
-    def _note_leaders(self, peer: str, beat: Beat) -> None:
+    def _note_leaders(self, peer: str, beat: Heartbeat) -> None:
         """Update the registry directly while the node is stuck and takes no `Ready` from the core."""
         for line in beat.groups:
             if line.leader == peer:
@@ -320,7 +320,7 @@ class Replica:
         self.outcomes += 1
         return Outcome(ready.changes, committed, ready.reads, ready.damaged, ready.released, beats, took_us)
 
-    def _send_beats(self, beats: Mapping[str, Beat]) -> int:
+    def _send_beats(self, beats: Mapping[str, Heartbeat]) -> int:
         """Send the heartbeats, unless the disk is stalled. Returns how many were sent."""
         if self._syncs is not None and self._syncs.running_for(self._clock()) > self._suspicion_us:
             return 0

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from allsource.cluster.consensus.link_health import Traffic
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.handshake import DiallerConfig, Welcome
 from allsource.cluster.protocol.kinds import BEAT, DATA
 from allsource.cluster.protocol.requests import Request
@@ -166,7 +166,7 @@ class PeerLinks:
             connection.session.messages(messages)
             connection.flush()
 
-    def send_beat(self, peer: str, beat: Beat) -> None:
+    def send_beat(self, peer: str, beat: Heartbeat) -> None:
         """Send a heartbeat now; dropped if the link is down."""
         connection = self._connection(self._beat, peer)
         if connection is not None:

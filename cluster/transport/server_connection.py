@@ -15,14 +15,14 @@ from allsource.cluster.budgets.peer_inbox import SLICE_US, PeerInbox
 from allsource.cluster.budgets.request_inbox import Batch, Payload, RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.budgets.unauthenticated import origin_of
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.kinds import PEER
 from allsource.cluster.protocol.node_session import (
-    BeatArrived,
+    HeartbeatArrived,
     Messages,
     Requests,
     ServerEvent,
@@ -57,7 +57,7 @@ class Handler(Protocol):
         """Consensus messages, in the order in which the peer sent them. Raises `ProtocolViolation`."""
         ...
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """A heartbeat. Raises `ProtocolViolation`."""
         ...
 
@@ -194,7 +194,7 @@ class ServerConnection(Connection[ServerEvent]):
         try:
             if isinstance(event, Messages):
                 self._handler.messages(self._peer, event.items)
-            elif isinstance(event, BeatArrived):
+            elif isinstance(event, HeartbeatArrived):
                 self._handler.beat(self._peer, event.beat)
             else:
                 assert isinstance(event, Established)

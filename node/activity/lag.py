@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
-from allsource.cluster.consensus.messages import GroupBeat
+from allsource.cluster.consensus.messages import GroupStatus
 
 BEATS_KEPT = 4
 
 
 class _Heartbeat:
-    def __init__(self, at: int, groups: Sequence[GroupBeat]) -> None:
+    def __init__(self, at: int, groups: Sequence[GroupStatus]) -> None:
         self.at = at
         self.groups = groups
 
@@ -33,7 +33,7 @@ class ReplicaLag:
         self._beats: dict[str, deque[_Heartbeat]] = {}
         """By node, the newest first."""
 
-    def heard(self, node: str, groups: Sequence[GroupBeat], now: int) -> None:
+    def heard(self, node: str, groups: Sequence[GroupStatus], now: int) -> None:
         """Keep the groups of a member's heartbeat, which may be this node's own."""
         if node not in self._beats:
             self._beats[node] = deque(maxlen=BEATS_KEPT)

@@ -13,7 +13,7 @@ from operator import attrgetter, sub
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.consensus.messages import Beat
+from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.shell.replica import Replica
 from allsource.node.activity.failovers import FailoverWatch
@@ -88,7 +88,7 @@ class ActivityRecorder:
 
     # -- inputs
 
-    def heard(self, peer: str, beat: Beat) -> None:
+    def heard(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat has passed the checks of consensus."""
         if self._replica.registry.get_node(peer) is not None:
             now = self._steady_us()

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     DescribeCluster,
+    GroupHeartbeat,
     ListStreams,
-    MemberBeat,
     OnBehalf,
     PassOn,
     Ping,
@@ -60,7 +60,7 @@ class MissingGrant(NamedTuple):
 
 def refusal(user: User, request: Request) -> AccessDenied | None:
     """The error if the user may not make this request, else None."""
-    if user.has_key:
+    if user.is_superuser:
         return None
     lack = CHECKS[type(request)](user.rights, request)
     return None if lack is None else denied(user, lack)
@@ -204,7 +204,7 @@ def _read_mark(rights: Rights, request: ReadMark) -> MissingGrant | None:
     return MissingGrant("consume", "mark or group", owner)
 
 
-def _beat(rights: Rights, request: MemberBeat) -> MissingGrant | None:
+def _beat(rights: Rights, request: GroupHeartbeat) -> MissingGrant | None:
     is_look = not request.member
     if (is_look and "ops" in rights.roles) or rights.consume.covers(request.group):
         return None
@@ -228,7 +228,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     ReadPartition: _read_partition,
     ReadTag: _read_tag,
     ReadMark: _read_mark,
-    MemberBeat: _beat,
+    GroupHeartbeat: _beat,
     ListStreams: _read_all,
     ReadStats: _read_stats,
     ReadLag: _read_lag,

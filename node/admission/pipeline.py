@@ -71,9 +71,9 @@ class Admission:
         source: Source | None,
     ) -> None:
         """Submit a client's request, or reject it. Either way, `reply` is called exactly once."""
-        name = "" if user.has_key else user.name
+        name = "" if user.is_superuser else user.name
         reply = self.audited(user, origin, request, reply)
-        if not user.has_key:
+        if not user.is_superuser:
             try:
                 if (denied := refusal(user, request)) is not None:
                     raise denied
@@ -98,7 +98,7 @@ class Admission:
 
     def queue_of(self, user: User) -> _Queue:
         """Where the user's HTTP requests wait."""
-        name = "" if user.has_key else user.name
+        name = "" if user.is_superuser else user.name
         queue = self._queues.get(name)
         if queue is None:
             queue = self._queues[name] = _Queue(self._shares.of(name), self._now_us)

@@ -53,10 +53,10 @@ Reply = Callable[[Result | AllsourceError], None]
 def redacting(user: User, request: Request, reply: Reply) -> Reply:
     """Wrap `reply` to redact the response, or return it unchanged if nothing needs hiding."""
     if type(request) is ReadStream and request.stream.startswith(DELETIONS):
-        if user.has_key or user.has("ops"):
+        if user.is_superuser or user.has("ops"):
             return reply
         return lambda outcome: reply(_readable_records(user.rights, outcome))
-    if type(request) not in _REDACTED or user.has_key or user.has("ops"):
+    if type(request) not in _REDACTED or user.is_superuser or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
         return reply  # an admin needs to see the progress of moves

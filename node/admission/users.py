@@ -23,7 +23,7 @@ class User:
     """Whether a client certificate with this name authenticates as the user."""
     grants: tuple[Grant, ...] = ()
     limits: Limits = NO_LIMITS
-    has_key: bool = False
+    is_superuser: bool = False
     """The caller presented the client secret or the cluster secret, and may make any request."""
 
     @cached_property
@@ -41,8 +41,10 @@ class User:
         return (*self.tokens, CERTIFICATE) if self.certificate else self.tokens
 
 
-WITH_CLIENT_SECRET = User("(the clients' key)", has_key=True)
-WITH_CLUSTER_SECRET = User("(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), has_key=True)
+WITH_CLIENT_SECRET = User("(the clients' key)", is_superuser=True)
+WITH_CLUSTER_SECRET = User(
+    "(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), is_superuser=True
+)
 """The caller of a signed request (`config.admin_key`). No real user can have either name."""
 
 

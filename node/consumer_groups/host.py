@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
-from allsource.cluster.protocol.requests import MemberBeat, MemberShare, ReadStream
+from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream
 from allsource.node.consumer_groups.coordinator import (
     GROUPS_MAX,
     MEMBERS_MAX,
@@ -55,7 +55,7 @@ class GroupHost:
         self._look_at = 0
         """When to check for silent groups next."""
 
-    def beat(self, beat: MemberBeat, partition: int, bound: int, user: str = "") -> MemberShare:
+    def beat(self, beat: GroupHeartbeat, partition: int, bound: int, user: str = "") -> MemberShare:
         """Handle a heartbeat from a member of `user`, as of log index `bound`. Raises `Overloaded`."""
         version, newest_type = self._newest(beat.group, partition, bound)
         term, now = self._term_of(partition), self._now_us()

@@ -36,7 +36,9 @@ def activity_routes(recorder: Callable[[], ActivityRecorder | None]) -> list[web
         caller = caller_of(request)
         caller.check_again()
         user = caller.user
-        report = found.report(after, redacted=not (user.has_key or user.has("ops") or user.has("admin")))
+        report = found.report(
+            after, redacted=not (user.is_superuser or user.has("ops") or user.has("admin"))
+        )
         if preferred_type(request, VALUE_TYPES) == MSGPACK:
             return answer(msgspec.msgpack.encode(report), MSGPACK)
         return answer(msgspec.json.encode(report) + b"\n", JSON_TYPE)

@@ -107,7 +107,7 @@ class Caller(NamedTuple):
 
     def counts(self, now: Users) -> bool:
         """Whether the caller still has its credential and all the rights that it was admitted with."""
-        return self.user.has_key or now.keeps(self.user, self.credential)
+        return self.user.is_superuser or now.keeps(self.user, self.credential)
 
     def check_again(self) -> None:
         """Raise `Unauthorized` if the credential or a grant was revoked since the caller was admitted.
@@ -119,7 +119,7 @@ class Caller(NamedTuple):
 
 
 _CALLER = web.RequestKey("caller", Caller)
-_ANYBODY = Caller(User("", grants=(Grant(frozenset(("ops",))),), has_key=True))
+_ANYBODY = Caller(User("", grants=(Grant(frozenset(("ops",))),), is_superuser=True))
 """The caller if there is no users file, and an anonymous one. Membership changes must still be signed."""
 
 
@@ -175,7 +175,7 @@ class Callers:
             origin = origin_of((request.remote,))
             self._audit.on_rejected(caller.user.name, origin, route, f"lacks the role {role}")
             raise denied(caller.user, MissingGrant(role))
-        if not caller.user.has_key and self._accounts is not None:
+        if not caller.user.is_superuser and self._accounts is not None:
             self._count(request, caller.user.name, self._accounts)
         request[_CALLER] = caller
 

@@ -55,7 +55,7 @@ def me_routes(callers: Callers | None) -> list[web.RouteDef]:
 def _describe(caller: Caller, mode: AuthMode) -> Me:
     user, roles = caller.user, set(ROLES)
     credential: Credential
-    if not user.has_key:
+    if not user.is_superuser:
         credential = "certificate" if caller.credential == CERTIFICATE else "token"
     elif user is WITH_CLIENT_SECRET:
         credential = "client_secret"
@@ -63,11 +63,11 @@ def _describe(caller: Caller, mode: AuthMode) -> Me:
     else:
         credential = "cluster_secret" if user is WITH_CLUSTER_SECRET else "none"
     return {
-        "user": None if user.has_key else user.name,
+        "user": None if user.is_superuser else user.name,
         "auth_mode": mode,
         "credential": credential,
-        "unrestricted": user.has_key,
-        "grants": list(map(_grant_facts, [Grant(frozenset(roles))] if user.has_key else user.grants)),
+        "unrestricted": user.is_superuser,
+        "grants": list(map(_grant_facts, [Grant(frozenset(roles))] if user.is_superuser else user.grants)),
     }
 
 

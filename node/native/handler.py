@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import AppendRequest, Request
 from allsource.cluster.transport.server_connection import ServerConnection
@@ -82,7 +82,7 @@ class NativeHandler:
         """Consensus messages of a peer, in order."""
         self._participation.now.messages(peer, messages)
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat."""
         self._participation.now.beat(peer, beat)
 

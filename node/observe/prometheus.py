@@ -112,7 +112,7 @@ class NodeView(Protocol):
     @property
     def queue_capacity(self) -> int: ...
 
-    def partition_figures(self) -> Iterable[PartitionMetrics]: ...
+    def partition_metrics(self) -> Iterable[PartitionMetrics]: ...
 
     @property
     def damaged(self) -> Mapping[int, str]:
@@ -123,11 +123,11 @@ class NodeView(Protocol):
         """`"up"`, `"suspect"` or `"down"` for each other node."""
         ...
 
-    def membership_figures(self) -> MembershipMetrics: ...
+    def membership_metrics(self) -> MembershipMetrics: ...
 
-    def retention_figures(self) -> RetentionMetrics: ...
+    def retention_metrics(self) -> RetentionMetrics: ...
 
-    def clock_figures(self) -> ClockMetrics: ...
+    def clock_metrics(self) -> ClockMetrics: ...
 
     @property
     def is_transitional(self) -> bool: ...
@@ -139,7 +139,7 @@ class NodeView(Protocol):
 
     def backup_age_s(self) -> float: ...
 
-    def group_figures(self) -> Mapping[str, GroupMetrics]: ...
+    def group_metrics(self) -> Mapping[str, GroupMetrics]: ...
 
     @property
     def refuses_appends(self) -> bool: ...
@@ -302,22 +302,22 @@ class _NodeCollector(Collector):
         yield from _counters(self._snapshot)
         yield from _histograms(self._snapshot)
         yield from _queue(view)
-        yield from _partitions(list(view.partition_figures()))
+        yield from _partitions(list(view.partition_metrics()))
         yield _gauge(
             "partitions_damaged",
             "Partitions whose replica on this node is corrupt and out of service.",
             len(view.damaged),
         )
-        yield from _membership(view.membership_figures())
+        yield from _membership(view.membership_metrics())
         yield _gauge(
             "subscription_reads_waiting",
             "Subscription reads that are waiting for new events (long polls).",
             view.waiting_reads,
         )
-        yield from _groups(view.group_figures())
-        yield from _retention(view.retention_figures())
+        yield from _groups(view.group_metrics())
+        yield from _retention(view.retention_metrics())
         yield _peers(view.peer_states())
-        yield from _clocks(view.clock_figures())
+        yield from _clocks(view.clock_metrics())
         yield _gauge(
             "backup_age_seconds",
             "Age of the newest complete backup that this node was told of; NaN if there is none.",

@@ -44,7 +44,7 @@ from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding, Peers
-from allsource.node.requests.routing.parking import Parking
+from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
@@ -56,7 +56,7 @@ from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState
 from allsource.storage.reading.entries import RecentEntries
 
-PARKED_MAX = 8192
+WAITING_MAX = 8192
 """The most requests that may wait for a leader. All are released when the leader is known, and that must
 not take so long that the node looks dead."""
 IN_FLIGHT_MAX = 65_536
@@ -117,7 +117,7 @@ class ReplicaContext(NamedTuple):
     clocks: Clocks
     seed: int
     """The seed for the core's randomized timeouts."""
-    are_shared: Callable[[], bool] = lambda: False
+    has_many_users: Callable[[], bool] = lambda: False
     """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
     """How many bytes a user may store under one tag."""
@@ -126,7 +126,7 @@ class ReplicaContext(NamedTuple):
 
     def turns(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
-        return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.are_shared)
+        return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.has_many_users)
 
 
 def build_member(context: ReplicaContext) -> ServingNode:
@@ -273,7 +273,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         work=work,
         sync_inline=storage.sync_is_short,
         wall_us=clocks.wall,
-        are_shared=context.are_shared,
+        has_many_users=context.has_many_users,
     )
     return driver.work
 
@@ -347,8 +347,8 @@ def _build_requests(
         hosts=driver.hosts,
         hands_over=driver.is_handing_over,
     )
-    parking = Parking(driver.leader_of, instruments, min(settings.limits.queue_capacity, PARKED_MAX))
-    forwarding = Forwarding(context.network, router, instruments, clocks.steady, parking.retry)
+    wait_queue = WaitQueue(driver.leader_of, instruments, min(settings.limits.queue_capacity, WAITING_MAX))
+    forwarding = Forwarding(context.network, router, instruments, clocks.steady, wait_queue.retry)
     batcher = Batcher(
         driver,
         context.storage,
@@ -356,7 +356,7 @@ def _build_requests(
         context.queue,
         settings.limits,
         instruments,
-        retry=parking.retry,
+        retry=wait_queue.retry,
         now_us=clocks.steady,
         wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
         turns=context.turns(ANSWERS_US),
@@ -370,7 +370,7 @@ def _build_requests(
         pages,
         GroupHost(pages, settings.partitions, driver.replica.term_of, clocks.steady),
         instruments,
-        retry=parking.retry,
+        retry=wait_queue.retry,
         now_us=clocks.steady,
         turns=context.turns(READS_US),
         on_fault=faults.met,
@@ -381,7 +381,7 @@ def _build_requests(
         batcher,
         reads,
         forwarding,
-        parking,
+        wait_queue,
         loop=context.loop,
         now_us=clocks.steady,
         partition_count=settings.partitions,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Mapping
 from math import ceil
 from typing import Generic, ParamSpec, Protocol, TypeVar
 
-from allsource.cluster.consensus.messages import Beat, Message, ReadResult, ReadRound, ReadRoundReply
+from allsource.cluster.consensus.messages import Heartbeat, Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.membership.cluster_map import ClusterMap
@@ -78,13 +78,13 @@ class Driver(Generic[_W]):
         work: Callable[[Driver[_W]], _W],
         sync_inline: bool = False,
         wall_us: Callable[[], int] = lambda: 0,
-        are_shared: Callable[[], bool] = lambda: False,
+        has_many_users: Callable[[], bool] = lambda: False,
     ) -> None:
         """`work` is a factory for the driver's `Work`, which needs the driver to request turns.
 
-        `sync_inline` means that a sync of this storage is as fast as a write. `are_shared` returns whether
-        several users are active, in which case a sync must not wait for more of one user's writes. The
-        other arguments are those of `Replica`.
+        `sync_inline` means that a sync of this storage is as fast as a write. `has_many_users` returns
+        whether several users are active, in which case a sync must not wait for more of one user's writes.
+        The other arguments are those of `Replica`.
         """
         self._loop = loop
         self._clock = clock
@@ -105,7 +105,7 @@ class Driver(Generic[_W]):
                 clock=clock,
                 done=self._synced,
                 failed=self._sync_failed,
-                is_urgent=are_shared,
+                is_urgent=has_many_users,
             )
         )
         self.replica = Replica(
@@ -173,7 +173,7 @@ class Driver(Generic[_W]):
         else:
             self.schedule()
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """Handle a peer's heartbeat. Raises `ProtocolViolation`, which closes its connection."""
         self._feed(self.replica.beat, peer, beat)
 

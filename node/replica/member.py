@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.consensus.messages import Beat, Role, RoleChange
+from allsource.cluster.consensus.messages import Heartbeat, Role, RoleChange
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Outcome
@@ -152,7 +152,7 @@ class ServingNode:
 
     # -- events from the transport (consensus messages go directly to the driver)
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         """Handle a peer's heartbeat."""
         self.driver.beat(peer, beat)
         if beat.wall_us:

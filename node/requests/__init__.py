@@ -7,7 +7,7 @@
     queue      the bounded queue in front of the write path
     write/     the leader's write path: decide, batch, propose, respond
     read/      the read path: consistency, pages and long polls
-    routing/   requests that this node cannot serve now: forwarded, parked or retried
+    routing/   requests that this node cannot serve now: forwarded, queued or retried
     faults     handling of internal errors and of protocol violations by peers
     internal   requests that the node itself makes, for system streams
 """

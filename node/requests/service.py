@@ -6,7 +6,7 @@ attempt, `RequestRouter` makes one of these decisions, and this module carries i
     Here         This node serves the request (`write.batcher` or `read.reads`).
     Forward      Send it to a peer (`routing.forwarding`), and take it back if the route changes.
     SendBack     It came from a peer, which is told to route it again.
-    Unroutable   Wait for a leader if one is likely soon (`routing.parking`), retrying when leadership
+    Unroutable   Wait for a leader if one is likely soon (`routing.wait_queue`), retrying when leadership
                  changes and every few milliseconds. Otherwise fail at once with a definite error.
 
 Event ids make appends idempotent, so an attempt that ended without a response can be repeated, at the same
@@ -28,8 +28,8 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     ClusterView,
     DescribeCluster,
+    GroupHeartbeat,
     ListStreams,
-    MemberBeat,
     OnBehalf,
     PageRead,
     PassOn,
@@ -51,8 +51,8 @@ from allsource.node.requests.context import Deadlines, Reply, RequestContext, So
 from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.routing.forwarding import Forwarding
-from allsource.node.requests.routing.parking import Parking, leaving
 from allsource.node.requests.routing.retries import RetryQueue
+from allsource.node.requests.routing.wait_queue import WaitQueue, leaving
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
@@ -73,7 +73,7 @@ from allsource.storage.model.partition import (
 )
 
 SWEEP_S = 0.010
-"""How often deadlines are checked and parked requests retried, while any request is in flight."""
+"""How often deadlines are checked and waiting requests retried, while any request is in flight."""
 
 TIMEOUT_MS_MAX = 600_000
 """Longer timeouts are reduced to this one."""
@@ -90,7 +90,7 @@ class Service:
         batcher: Batcher,
         reads: Reads,
         forwarding: Forwarding,
-        parking: Parking,
+        wait_queue: WaitQueue,
         *,
         loop: asyncio.AbstractEventLoop,
         now_us: Callable[[], int],
@@ -110,7 +110,7 @@ class Service:
         self._batcher = batcher
         self._reads = reads
         self._forwarding = forwarding
-        self._parking = parking
+        self._wait_queue = wait_queue
         self._instruments = instruments
         self._retries = RetryQueue(turns, self._start)
         self._in_flight_max = in_flight_max
@@ -170,7 +170,7 @@ class Service:
                     user, request = request.user, request.request
                 if isinstance(request, PassOn):
                     passes_on, request = True, request.request
-            if self._parking.is_closed:
+            if self._wait_queue.is_closed:
                 raise leaving()
             is_append, min_index = type(request) is AppendRequest, 0
             if is_append:
@@ -245,11 +245,11 @@ class Service:
         elif isinstance(decision, Forward):
             self._forwarding.send(context, decision)
         elif decision is SEND_BACK:
-            self._parking.send_back(context)
+            self._wait_queue.send_back(context)
         else:
             assert isinstance(decision, Unroutable)
             if decision.is_worth_a_wait or context.in_doubt:
-                self._parking.retry(context)
+                self._wait_queue.retry(context)
             else:
                 self._instruments.refused(context.refuse(decision.error))
 
@@ -257,27 +257,27 @@ class Service:
         """Handle a connection that can accept responses again, or has closed."""
         self._reads.on_drain(source)
 
-    def _try_parked(self) -> None:
-        """Retry the parked requests whose route may have changed.
+    def _retry_waiting(self) -> None:
+        """Retry the waiting requests whose route may have changed.
 
         The router is consulted once per partition. Thousands of requests may wait for one election, and
         routing each of them every few milliseconds would starve that election.
         """
-        parking = self._parking
-        self._retries.add(parking.take_local())
-        for partition in parking.partitions():
+        wait_queue = self._wait_queue
+        self._retries.add(wait_queue.take_local())
+        for partition in wait_queue.partitions():
             decision = self._router.route_again(partition)
             if not isinstance(decision, Unroutable):
-                self._retries.add(parking.take(partition))
+                self._retries.add(wait_queue.take(partition))
             elif not decision.is_worth_a_wait:
-                parking.refuse(partition, decision.error)
+                wait_queue.refuse(partition, decision.error)
 
     def _sweep(self) -> None:
         """Expire and retry requests. Runs every `SWEEP_S` while any request is in flight."""
         self._timer = None
         try:
             self._expire()
-            self._try_parked()
+            self._retry_waiting()
             self._retries.add(self._forwarding.take_back())
         finally:  # a failed sweep must still schedule the next
             if self._deadlines:
@@ -297,7 +297,7 @@ class Service:
         """Handle a change of a Raft group's role, term or leader."""
         self._batcher.changed(change)
         if change.leader is not None:
-            self._retries.add(self._parking.take(change.partition))
+            self._retries.add(self._wait_queue.take(change.partition))
 
     def committed(self, partition: int, commit: int) -> None:
         """Handle a partition's commit index advancing to `commit`."""
@@ -328,12 +328,12 @@ class Service:
     @property
     def is_leaving(self) -> bool:
         """Whether the node is shutting down and rejects every new request."""
-        return self._parking.is_closed
+        return self._wait_queue.is_closed
 
     def stop_accepting(self) -> None:
-        """Reject new requests with a definite error. Also fail parked requests and long polls, which other
+        """Reject new requests with a definite error. Also fail waiting requests and long polls, which other
         nodes can serve."""
-        self._parking.close()
+        self._wait_queue.close()
         self._reads.long_polls.close()
         for context in self._deadlines.contexts():
             if context.waits:  # a long poll that was forwarded to a peer
@@ -345,7 +345,7 @@ class Service:
 
     def close(self) -> None:
         """Fail every remaining request."""
-        self._parking.close()
+        self._wait_queue.close()
         if self._timer is not None:
             self._timer.cancel()
         for context in self._deadlines.contexts():
@@ -373,7 +373,7 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
     if isinstance(request, ReadTag):
         check_tag(request.tag)
         return partition_of_tag(request.tag, partition_count)
-    if isinstance(request, MemberBeat):
+    if isinstance(request, GroupHeartbeat):
         return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
         check_name(request.name, "a mark")
@@ -394,7 +394,7 @@ def _check_types(types: Sequence[str]) -> None:
         check_event_type(type_)
 
 
-def _partition_of_beat(beat: MemberBeat, partition_count: int) -> int:
+def _partition_of_beat(beat: GroupHeartbeat, partition_count: int) -> int:
     check_group(beat.group)
     if beat.member:
         check_name(beat.member, "a member's name")

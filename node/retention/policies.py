@@ -51,7 +51,7 @@ def affected_prefixes(old: StoredPolicies, new: Policies, *, resumes: bool) -> l
 
 def authorize(user: User, prefixes: list[str]) -> None:
     """Raise `AccessDenied` unless the user may change the policies of these prefixes."""
-    if user.has_key:
+    if user.is_superuser:
         return
     if "delete" not in user.rights.roles:
         raise denied(user, MissingGrant("delete"))

@@ -15,8 +15,8 @@ from allsource.client.addresses import read_address
 from allsource.client.cluster_map import Address
 from allsource.cluster.protocol.requests import (
     DescribeCluster,
+    GroupHeartbeat,
     ListStreams,
-    MemberBeat,
     ReadMark,
     ReadPartition,
     ReadRequest,
@@ -296,13 +296,13 @@ def mark_read(partition: int, name: str, *, consistency: Consistency, token: str
     )
 
 
-def beat_of(group: str, member: str, holds: Iterable[int], *, behind: int, leaves: bool) -> MemberBeat:
+def beat_of(group: str, member: str, holds: Iterable[int], *, behind: int, leaves: bool) -> GroupHeartbeat:
     """Build a group member's heartbeat."""
     check_group(group)
     if member != "":
         check_name(member, "a member's name")
     held = tuple(partition_numbers(holds) or ())
-    return MemberBeat(group, member, held, whole_number("behind", behind, 0), flag("leaves", leaves))
+    return GroupHeartbeat(group, member, held, whole_number("behind", behind, 0), flag("leaves", leaves))
 
 
 def partition_numbers(partitions: Iterable[int] | None) -> list[int] | None:
@@ -326,7 +326,7 @@ def route_of(read: ReadRequest | DescribeCluster, partitions: int) -> tuple[int,
         partition = partition_of(read.stream, partitions)
     elif isinstance(read, ReadTag):
         partition = partition_of_tag(read.tag, partitions)
-    elif isinstance(read, MemberBeat):
+    elif isinstance(read, GroupHeartbeat):
         partition = partition_of(stream_of_group(read.group), partitions)
     elif isinstance(read, DescribeCluster):
         return -1, False

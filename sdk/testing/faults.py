@@ -13,7 +13,7 @@ from typing import Any
 
 from allsource.cluster.protocol.requests import (
     AppendRequest,
-    MemberBeat,
+    GroupHeartbeat,
     PageRead,
     ReadRequest,
     Request,
@@ -178,7 +178,7 @@ class Faults:
             partition = partition_of_read(request, len(seen))
             if unstamped(parse_token(request.token, partition))[0] > seen[partition]:
                 raise Unavailable("this replica has not received the token's entry", reason="behind")
-            assert not isinstance(request, MemberBeat), "only the owner answers it"
+            assert not isinstance(request, GroupHeartbeat), "only the owner answers it"
             answer = self._member.pages.answer(request, partition, seen[partition])
         except AllsourceError as error:
             answer = error

@@ -22,7 +22,7 @@ from allsource.cli.bench.report import (
     COLUMNS,
     RATIOS,
     as_json,
-    earlier_figures,
+    earlier_metrics,
     markdown,
     ratios,
     row,
@@ -170,7 +170,7 @@ def test_of_several_rounds_the_median_is_shown() -> None:
 
 def test_figures_are_compared_with_an_earlier_run() -> None:
     earlier = {**as_json(MEASURED), "per_second": 5000.0, "p50_ms": 4.0, "server_cpu_s_per_1000": None}
-    before = earlier_figures("old.json", json.dumps({"facts": {}, "results": [earlier]}))
+    before = earlier_metrics("old.json", json.dumps({"facts": {}, "results": [earlier]}))
     assert ratios(MEASURED, before) == ["64-writers", "2.00", "0.25", "1.00", "-", "1.00"]
     assert len(RATIOS) == 6
     unknown = WorkloadResult("scan", "event", 10, 1.0, [1.0], None, 0.0)
@@ -180,7 +180,7 @@ def test_figures_are_compared_with_an_earlier_run() -> None:
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"results": [1]}', '{"results": [{}]}'])
 def test_an_invalid_baseline_is_reported(text: str) -> None:
     with pytest.raises(click.BadParameter, match=r"old\.json is not what"):
-        earlier_figures("old.json", text)
+        earlier_metrics("old.json", text)
 
 
 def test_every_workload_has_a_description() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest_asyncio
 
 from allsource.cluster.budgets.request_inbox import Batch, RequestInbox
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.protocol.codec import pack
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import DiallerConfig, Welcome
@@ -49,7 +49,7 @@ class Recorder:
         self.waiting: list[tuple[RequestInbox, int, Request]] = []
         self.asked: list[tuple[int, int, Request, bool]] = []
         self.messages_of: dict[str, list[Message]] = {}
-        self.beats_of: dict[str, list[Beat]] = {}
+        self.beats_of: dict[str, list[Heartbeat]] = {}
         self.news: list[tuple[Any, ...]] = []
         self.eased_count = 0
         self.answer: Callable[[Request], Result | AllsourceError | None] = default_answer
@@ -71,7 +71,7 @@ class Recorder:
     def messages(self, peer: str, messages: list[Message]) -> None:
         self.messages_of.setdefault(peer, []).extend(messages)
 
-    def beat(self, peer: str, beat: Beat) -> None:
+    def beat(self, peer: str, beat: Heartbeat) -> None:
         self.beats_of.setdefault(peer, []).append(beat)
 
     def on_drain(self, connection: RequestInbox) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 import structlog
 
 from allsource.cluster.consensus.link_health import Traffic
-from allsource.cluster.consensus.messages import Beat, Message
+from allsource.cluster.consensus.messages import Heartbeat, Message
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.codec import decode_requests, encode_request
 from allsource.cluster.protocol.kinds import Kind
@@ -108,7 +108,7 @@ class Link:
         )
         self._deliver(peer, lambda member: member.messages(self.node_id, arrived))
 
-    def send_beat(self, peer: str, beat: Beat) -> None:
+    def send_beat(self, peer: str, beat: Heartbeat) -> None:
         arrived = decode_beat(unpack(encode_beat(beat)))
         self._deliver(peer, lambda member: member.beat(self.node_id, arrived))
 

@@ -9,7 +9,7 @@ import pytest
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows
 from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
 from allsource.cluster.membership.cluster_map import Member
-from allsource.cluster.protocol.requests import AppendResult, MemberBeat
+from allsource.cluster.protocol.requests import AppendResult, GroupHeartbeat
 from allsource.node import status as module
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups import lag
@@ -38,7 +38,7 @@ async def test_a_pending_replica_is_shown() -> None:
         assert moves
         assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
         assert all(move["catching_up"] == [{"node": "n4", "missing_entries": None}] for move in moves)
-        figures = view.membership_figures()
+        figures = view.membership_metrics()
         assert figures.map_version == 1
         assert figures.moves == len(moves)
         assert figures.members == {"joining": 1, "member": 3, "leaving": 0}
@@ -83,7 +83,7 @@ async def test_a_group_is_shown_with_its_lag(
     monkeypatch.setattr(lag, "LOOK_S", 0.1)
 
     def shown() -> dict[str, GroupMetrics]:
-        return {name: one for view in cluster.views.values() for name, one in view.group_figures().items()}
+        return {name: one for view in cluster.views.values() for name, one in view.group_metrics().items()}
 
     async with Cluster(3) as cluster:
         for name, kind in (("billing", CREATED), ("former", DELETED)):
@@ -94,7 +94,7 @@ async def test_a_group_is_shown_with_its_lag(
         handled = [Mark(mark_of_group("billing"), 2, 1)]
         await cluster.ask("n1", marks_alone(*handled, partition=5))
         await until(lambda: shown() == {"billing": GroupMetrics(0, 14)})
-        await cluster.ask("n1", MemberBeat("billing", "a worker", behind=7))
+        await cluster.ask("n1", GroupHeartbeat("billing", "a worker", behind=7))
         assert shown() == {"billing": GroupMetrics(1, 14)}
 
 
@@ -168,14 +168,14 @@ async def test_a_node_without_replicas_that_knows_no_leader_is_not_ready() -> No
         assert view.is_ready
         cluster.kill(keeps)
         await until(lambda: not view.is_ready)
-        assert view.membership_figures().unavailable == 1
+        assert view.membership_metrics().unavailable == 1
 
 
 async def test_a_partition_without_a_replica_makes_every_node_unready_and_an_outage_does_not() -> None:
     async with Cluster(2, partitions=2, replication_factor=1) as cluster:
         view = cluster.views["n1"]
         cluster.kill("n2")
-        await until(lambda: view.membership_figures().unavailable == 1)
+        await until(lambda: view.membership_metrics().unavailable == 1)
         assert view.is_ready
         cluster.map = lose(cluster.map, "n2")
         assert not view.is_ready
@@ -187,7 +187,7 @@ async def test_a_leader_whose_only_replica_is_corrupt_is_not_shown_as_leader_by_
         view = cluster.views["n1"]
         await until(lambda: view.describe()["partitions"][partition]["owner"] == "n2")
         cluster.members["n2"].driver.quarantine(partition, Corrupt("a bad record"))
-        await until(lambda: view.membership_figures().unavailable == 1)
+        await until(lambda: view.membership_metrics().unavailable == 1)
         assert view.describe()["partitions"][partition]["owner"] is None
 
 

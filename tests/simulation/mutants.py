@@ -25,7 +25,7 @@ from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
     CommitNotice,
-    GroupBeat,
+    GroupStatus,
     Message,
     ReadRound,
     RequestVote,
@@ -129,7 +129,7 @@ def _always_truncate(self: Group, entries: list[Entry], prev: int) -> None:
     self._environment.touch(self.partition)
 
 
-def _beat_commits_unverified(self: Group, sender: str, line: GroupBeat, now: int) -> None:
+def _beat_commits_unverified(self: Group, sender: str, line: GroupStatus, now: int) -> None:
     _beat(self, sender, line, now)
     if line.leader == sender and line.term == self.term and self.leadership is None:
         self._advance_commit(min(line.commit, self.log.last_index))
@@ -270,7 +270,7 @@ def _begin_with_late_rounds(self: ReadRounds, now: int) -> Iterator[tuple[str, M
 _begin = ReadRounds.begin
 
 
-def _any_beat_vouches(self: Group, sender: str, line: GroupBeat, now: int) -> None:
+def _any_beat_vouches(self: Group, sender: str, line: GroupStatus, now: int) -> None:
     """A node follows any peer that claims to lead, in any term (rule 25)."""
     _beat(self, sender, line, now)
     if line.leader == sender and line.term < self.term and self.leadership is None:

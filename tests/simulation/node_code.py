@@ -49,7 +49,7 @@ from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
-from allsource.node.requests.routing.parking import Parking
+from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service as NodeService
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.append import deletion_request
@@ -91,7 +91,7 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 QUEUE_CAPACITY = 64
-PARKED_MAX = 16
+WAITING_MAX = 16
 
 
 class NodeCode(RequestHandler):
@@ -116,7 +116,7 @@ class NodeCode(RequestHandler):
             hosts=shell.hosts,
             hands_over=shell.is_handing_over,
         )
-        parking = Parking(shell.leader_of, instruments, PARKED_MAX)
+        wait_queue = WaitQueue(shell.leader_of, instruments, WAITING_MAX)
         self._batcher = Batcher(
             shell,
             log,
@@ -124,7 +124,7 @@ class NodeCode(RequestHandler):
             LockFreeEventQueue(QUEUE_CAPACITY),
             limits,
             instruments,
-            retry=parking.retry,
+            retry=wait_queue.retry,
             now_us=node.clock,
             wall_us=self._wall_us if node.plan.load.deletions else node.clock,
             turns=Scheduler(),
@@ -135,7 +135,7 @@ class NodeCode(RequestHandler):
             pages,
             GroupHost(pages, node.plan.partitions, shell.replica.term_of, node.clock),
             instruments,
-            retry=parking.retry,
+            retry=wait_queue.retry,
             now_us=node.clock,
             # Virtual time stops within a loop iteration, so each clock read counts as a microsecond.
             turns=TimeSlices(loop.call_soon, count().__next__, node.plan.reads_in_turn),
@@ -144,8 +144,8 @@ class NodeCode(RequestHandler):
             router,
             self._batcher,
             reads,
-            Forwarding(self._links, router, instruments, node.clock, parking.retry),
-            parking,
+            Forwarding(self._links, router, instruments, node.clock, wait_queue.retry),
+            wait_queue,
             loop=loop,  # type: ignore[arg-type]  # it asks a loop for timers alone
             now_us=node.clock,
             partition_count=node.plan.partitions,

@@ -14,7 +14,7 @@ from unittest import mock
 
 import allsource.node.replica.driver as driver_module
 from allsource.cluster.consensus.link_health import Traffic
-from allsource.cluster.consensus.messages import Beat, Message, Role
+from allsource.cluster.consensus.messages import Heartbeat, Message, Role
 from allsource.cluster.shell.replica import Outcome
 from allsource.node.replica.driver import Driver
 from allsource.storage.model.errors import DiskFull
@@ -119,7 +119,7 @@ class _Links:
         self._node.speak()
         self._node.send(peer, messages)
 
-    def send_beat(self, peer: str, beat: Beat) -> None:
+    def send_beat(self, peer: str, beat: Heartbeat) -> None:
         self._node.speak()
         self._node.network.send_beat(self._node.name, peer, beat)
 

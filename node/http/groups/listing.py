@@ -44,7 +44,7 @@ async def list_groups(store: ServiceStore, user: User, prefix: str, after: str, 
 def _sources(user: User, prefix: str) -> tuple[list[str], list[str]]:
     """The prefixes to list, and the names to look up. A grant can also name marks that no group has."""
     consume = user.rights.consume
-    if user.has_key or user.has("ops") or consume.covers_all(prefix) or consume.is_empty:
+    if user.is_superuser or user.has("ops") or consume.covers_all(prefix) or consume.is_empty:
         prefixes = [prefix]
     else:
         prefixes = [one for one in consume.beginnings if one.startswith(prefix)]

@@ -11,9 +11,9 @@ from aiohttp import web
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
+    GroupHeartbeat,
     Lag,
     MarkState,
-    MemberBeat,
     MemberShare,
     PartitionPage,
     ReadLag,
@@ -99,7 +99,7 @@ class ServiceStore:
 
     async def beat(self, group: str) -> MemberShare:
         """Ask the group's coordinator who holds the partitions."""
-        return await self.ask(MemberBeat(group), MemberShare)
+        return await self.ask(GroupHeartbeat(group), MemberShare)
 
     async def count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
         """See `CountLag`."""

@@ -29,9 +29,9 @@ from typing import NamedTuple, Protocol, TypeGuard
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    GroupHeartbeat,
     ListStreams,
     MarkState,
-    MemberBeat,
     MemberShare,
     PageRead,
     PartitionPage,
@@ -333,7 +333,7 @@ class Reads:
         return error
 
     def _read(self, request: ReadRequest, partition: int, bound: int, user: str) -> Answer:
-        if isinstance(request, MemberBeat):
+        if isinstance(request, GroupHeartbeat):
             return self.groups.beat(request, partition, bound, user)
         try:
             found = self._pages.answer(request, partition, bound)
@@ -396,7 +396,7 @@ def _is_system_read(request: ReadRequest) -> bool:
         return request.stream.startswith(OWN)
     if isinstance(request, ListStreams):
         return request.prefix.startswith(OWN)
-    return isinstance(request, ReadMark | MemberBeat)
+    return isinstance(request, ReadMark | GroupHeartbeat)
 
 
 def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:

@@ -1,6 +1,6 @@
 """Requests that this node cannot serve now.
 
 forwarding   requests sent to a peer
-parking      requests that wait for a leader or a connection
+wait_queue   requests that wait for a leader or a connection
 retries      restarts many requests without blocking the event loop
 """

@@ -184,7 +184,7 @@ class Batcher:
         if self._queue.is_empty or self._on_held is not None:
             return False
         slots = self._free_slots()
-        at_once, most_us, shared = DRAIN_AT_ONCE, RUN_US, self._turns.are_shared()
+        at_once, most_us, shared = DRAIN_AT_ONCE, RUN_US, self._turns.has_many_users()
         if shared:
             at_once, most_us = 1, SHARED_RUN_US
             if slots > 0 and (large := self._large_next()) is not None:

@@ -57,7 +57,7 @@ class Store(Protocol):
     def subscribe(self, *, stream: str, after: str) -> Subscription: ...
 
 
-class Beat(Protocol):
+class SendHeartbeat(Protocol):
     """Sends a member's heartbeat to the group's coordinator. Without a member name, it only reads the
     state."""
 
@@ -77,6 +77,6 @@ class Access(NamedTuple):
 
     store: Store
     feed: Feed
-    beat: Beat
+    beat: SendHeartbeat
     count_lag: CountLag
     isolation: Isolation = PROCESS

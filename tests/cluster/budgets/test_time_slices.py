@@ -114,8 +114,8 @@ def test_work_that_causes_work_does_not_nest() -> None:
 
 
 def test_slices_are_shorter_while_users_compete() -> None:
-    now, are_shared, soon = [0], [False], []
-    turns = TimeSlices(soon.append, lambda: now[0], 10 * SHARED_US, lambda: are_shared[0])
+    now, has_many_users, soon = [0], [False], []
+    turns = TimeSlices(soon.append, lambda: now[0], 10 * SHARED_US, lambda: has_many_users[0])
 
     class Endless:
         def step(self) -> bool:
@@ -131,7 +131,7 @@ def test_slices_are_shorter_while_users_compete() -> None:
 
     turns.add(Endless())
     assert next_turn_us() == 10 * SHARED_US
-    are_shared[0] = True
+    has_many_users[0] = True
     assert next_turn_us() == 0, "what has come to the loop meanwhile goes first"
     assert next_turn_us() == SHARED_US
 

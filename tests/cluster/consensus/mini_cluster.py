@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from allsource.cluster.consensus.messages import Append, Beat, Message
+from allsource.cluster.consensus.messages import Append, Heartbeat, Message
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.storage.model.entry import decode_entry
@@ -101,7 +101,7 @@ class MiniCluster:
         """Nodes that do not learn of new maps."""
         self.deaf: set[str] = set()
         """Nodes that receive only heartbeats."""
-        self._post: deque[tuple[str, str, list[Message] | Beat]] = deque()
+        self._post: deque[tuple[str, str, list[Message] | Heartbeat]] = deque()
         self.run(2)
 
     def change(self, rows: Sequence[Sequence[str]], members: Iterable[str] | None = None) -> ClusterMap:
@@ -164,7 +164,7 @@ class MiniCluster:
                 if receiver in self.down or sender in self.down or receiver not in self.nodes:
                     continue
                 core = self.nodes[receiver].core
-                if isinstance(said, Beat):
+                if isinstance(said, Heartbeat):
                     core.receive_beat(sender, said, self.now)
                 elif receiver not in self.deaf:
                     core.receive(sender, [_arrived(message) for message in said], self.now)

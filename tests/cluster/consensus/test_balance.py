@@ -10,7 +10,7 @@ from allsource.cluster.consensus.balance import (
     STAY_SUSPICIONS_MAX,
     Balance,
 )
-from allsource.cluster.consensus.messages import Beat, GroupBeat
+from allsource.cluster.consensus.messages import GroupStatus, Heartbeat
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from tests.cluster.consensus.bench import SECOND, Bench
 
@@ -36,7 +36,7 @@ class Node:
             self.balance.leads(0, 0)
 
     def beat(self, peer: str, *, wants: bool = False, hears: tuple[str, ...] = ("a", "b", "c")) -> None:
-        self.balance.beat(peer, Beat(1, [GroupBeat(0, 1, "", 0, 0, wants)], hears=hears))
+        self.balance.beat(peer, Heartbeat(1, [GroupStatus(0, 1, "", 0, 0, wants)], hears=hears))
 
     def successor(self, now: int) -> str | None:
         return self.balance.successor(self.bench.group, now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.messages import Append, AppendReply, CommitNotice, GroupBeat
+from allsource.cluster.consensus.messages import Append, AppendReply, CommitNotice, GroupStatus
 from allsource.cluster.consensus.validation import INDEX_MAX, MISSED_TERMS_MAX, ProtocolViolation
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
@@ -160,7 +160,7 @@ def test_a_leader_does_not_send_from_its_cache_what_it_has_scavenged():
 
 def test_a_follower_is_incomplete_until_it_has_what_the_sender_of_a_gap_had_committed():
     follower = Replica([1])
-    follower.group.beat("b", GroupBeat(0, 1, "b", 1, 2, False), 0)
+    follower.group.beat("b", GroupStatus(0, 1, "b", 1, 2, False), 0)
     follower.append("b", 1, (2, 1), [], commit=2)
     assert follower.group.is_complete(2)
     follower.append("b", 1, (2, 1), [gap(3, 5, 1)], commit=7)
@@ -168,7 +168,7 @@ def test_a_follower_is_incomplete_until_it_has_what_the_sender_of_a_gap_had_comm
     follower.write()
     follower.restart()
     assert not follower.group.is_complete(5)
-    follower.group.beat("b", GroupBeat(0, 1, "b", 7, 7, False), 0)
+    follower.group.beat("b", GroupStatus(0, 1, "b", 7, 7, False), 0)
     follower.append("b", 1, (5, 1), [entry(6, 1), entry(7, 1)], commit=7)
     assert [follower.group.is_complete(commit) for commit in (6, 7)] == [False, True]
 

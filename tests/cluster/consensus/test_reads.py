@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from allsource.cluster.consensus.messages import (
     AppendReply,
-    GroupBeat,
+    GroupStatus,
     ReadResult,
     ReadRound,
     ReadRoundReply,
@@ -110,7 +110,7 @@ def test_lost_leadership_rejects_waiting_in_flight_and_early_reads() -> None:
     reads.ask(0, "asked", 0)
     list(reads.begin(0))
     reads.ask(0, "waiting", 0)
-    bench.group.beat("b", GroupBeat(0, 9, "b", 0), 0)
+    bench.group.beat("b", GroupStatus(0, 9, "b", 0), 0)
     reads.lost(0)
     results = reads.take_results()
     assert {r.context for r in results} == {"early", "asked", "waiting"}
@@ -178,7 +178,7 @@ def followed_for(bench: Bench, reads: ReadRounds, beats: int, *, delay: int = 0)
             if reads.on_reply("b", answers.pop(0)[1], bench.now):
                 bench.node.link_moved("b", bench.now)
         for peer in ("b", "c"):
-            bench.group.beat(peer, GroupBeat(0, bench.group.term, "a", 0, 2), bench.now)
+            bench.group.beat(peer, GroupStatus(0, bench.group.term, "a", 0, 2), bench.now)
         bench.pass_time(10_000)
 
 

@@ -9,7 +9,7 @@ import pytest
 from allsource.cluster.consensus import log
 from allsource.cluster.consensus import reassignment as moves
 from allsource.cluster.consensus.environment import ConsensusConfig
-from allsource.cluster.consensus.messages import AppendReply, Beat, GroupBeat, RequestVote
+from allsource.cluster.consensus.messages import AppendReply, GroupStatus, Heartbeat, RequestVote
 from allsource.cluster.consensus.reassignment import Moves
 from allsource.storage.model.log import PartitionState
 from tests.cluster.consensus.bench import Bench, Disk
@@ -174,7 +174,7 @@ def test_a_replica_is_caught_up_only_when_it_has_stored_its_entries() -> None:
     bench.elect()
     leadership, term, last = bench.group.leadership, bench.group.term, bench.group.log.last_index
     assert leadership is not None
-    bench.group.beat("d", GroupBeat(0, term, "a", 0, copy=1), bench.now)
+    bench.group.beat("d", GroupStatus(0, term, "a", 0, copy=1), bench.now)
     (guest,) = leadership.non_voters()
     guest.waits = False
     bench.sent()
@@ -217,7 +217,7 @@ def test_messages_from_non_members_are_ignored() -> None:
     """Nothing is sent to it either, whether a newer map may add it or this map has removed it."""
     cluster = MiniCluster(ABC, [ABC, ABC])
     core = cluster.nodes["a"].core
-    core.receive_beat("z", Beat(1, [GroupBeat(0, 9, "z", 0)]), cluster.now)
+    core.receive_beat("z", Heartbeat(1, [GroupStatus(0, 9, "z", 0)]), cluster.now)
     core.receive("z", [RequestVote(0, 9, 99, 9, False, True)], cluster.now)
     core.peer_connected("z", cluster.now)
     core.peer_lost("z", cluster.now)
@@ -230,10 +230,10 @@ def test_a_member_with_a_new_data_directory_starts_with_fresh_state() -> None:
     """Its incarnations and heartbeat numbers restart from one, and must not be taken for stale."""
     cluster = MiniCluster(ABC, [ABC, ABC])
     core = cluster.nodes["a"].core
-    core.receive_beat("b", Beat(1, []), cluster.now)
+    core.receive_beat("b", Heartbeat(1, []), cluster.now)
     assert core._beats_heard["b"] > 1
     core.adopt(ABC, [ABC, ABC], 1, cluster.now, renewed=("b",))
-    core.receive_beat("b", Beat(1, []), cluster.now)
+    core.receive_beat("b", Heartbeat(1, []), cluster.now)
     assert core._beats_heard["b"] == 1
 
 
@@ -292,8 +292,8 @@ def test_a_replica_is_released_only_if_its_leader_confirms_with_the_same_map(
     bench.append("b", 2, (2, 2), [], commit=2)
     known = Moves("a", 1)
     known.adopt("abcd", [("b", "c", "d"), ("b", "c", "d")], 5)
-    line = GroupBeat(0, said.get("term", 2), "b", 2, settled=bool(said.get("settled", True)))
-    known.heard("b", Beat(1, [line], map_version=said.get("map_version", 5)))
+    line = GroupStatus(0, said.get("term", 2), "b", 2, settled=bool(said.get("settled", True)))
+    known.heard("b", Heartbeat(1, [line], map_version=said.get("map_version", 5)))
     assert known.is_over(bench.group) is is_over
 
 

@@ -10,7 +10,7 @@ from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
     CommitNotice,
-    GroupBeat,
+    GroupStatus,
     RequestVote,
     Role,
     TimeoutNow,
@@ -127,7 +127,7 @@ def test_rule_5_the_leaders_commit_index_is_known_before_it_can_be_adopted() -> 
     assert (bench.group.commit, bench.group.leader_commit) == (2, 5)
     bench.step("b", CommitNotice(0, 1, 7))
     assert (bench.group.commit, bench.group.leader_commit) == (2, 7)
-    bench.group.beat("b", GroupBeat(0, 1, "b", 9), bench.now)
+    bench.group.beat("b", GroupStatus(0, 1, "b", 9), bench.now)
     assert (bench.group.commit, bench.group.leader_commit) == (2, 9)
     bench.append("b", 1, (2, 1), [entry(3, 1, 1)], commit=3)
     assert (bench.group.commit, bench.group.leader_commit) == (3, 9)
@@ -207,7 +207,7 @@ def test_rule_11_heartbeats_of_the_same_term_count_as_replies() -> None:
     bench.elect()
     bench.accept("b")
     for _ in range(20):
-        bench.group.beat("b", GroupBeat(0, bench.group.term, "a", 0), bench.now)
+        bench.group.beat("b", GroupStatus(0, bench.group.term, "a", 0), bench.now)
         bench.pass_time(100_000)
     assert bench.group.leadership is not None
 
@@ -572,7 +572,7 @@ def test_a_slow_follower_is_sent_nothing_twice() -> None:
         bench.pass_time(200_000)
         bench.accept("b", index)
         assert not [m for to, m in bench.sent() if to == "b" and isinstance(m, Append)], index
-    bench.group.beat("b", GroupBeat(0, bench.group.term, "a", 0, 5), bench.now)
+    bench.group.beat("b", GroupStatus(0, bench.group.term, "a", 0, 5), bench.now)
     for _ in range(2):
         bench.pass_time(200_000)
     assert [m.prev_index for to, m in bench.sent() if to == "b" and isinstance(m, Append)] == [4], "lost"
@@ -594,7 +594,7 @@ def test_rule_25_a_heartbeat_confirms_the_leader_only_in_the_same_term() -> None
     bench = Bench()
     bench.append("b", 2, (1, 0), [])
     bench.now += bench.node.config.suspicion_us - 1
-    bench.group.beat("b", GroupBeat(0, 1, "b", 0), bench.now)
+    bench.group.beat("b", GroupStatus(0, 1, "b", 0), bench.now)
     bench.now += 1
     bench.ask_vote("c", 3, (1, 0))
     assert bench.group.vote == "c", "a beat of term 1 says nothing of term 2"
@@ -626,7 +626,7 @@ def test_rule_25_a_leader_is_forgotten_once_its_heartbeat_says_it_does_not_lead(
     """It stepped down, or restarted in the same term. Followers do not wait for its timeout."""
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
-    bench.group.beat("b", GroupBeat(0, 1, "", 0), bench.now)
+    bench.group.beat("b", GroupStatus(0, 1, "", 0), bench.now)
     assert bench.group.leader is None
     bench.ask_vote("c", 2, (9, 1), pre=True)
     assert [m.granted for _, m in bench.sent() if isinstance(m, VoteReply)] == [True]
@@ -636,7 +636,7 @@ def test_rule_26_a_leaders_contact_time_is_not_in_the_future_after_a_local_pause
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.now += SECOND
-    bench.group.beat("b", GroupBeat(0, 1, "b", 0), bench.now)
+    bench.group.beat("b", GroupStatus(0, 1, "b", 0), bench.now)
     bench.group.discount_pause(SECOND, bench.now)
     bench.now += bench.node.config.suspicion_us
     bench.ask_vote("c", 2, (9, 1))
@@ -659,17 +659,17 @@ def test_rule_35_a_follower_counts_as_heard_only_if_it_follows() -> None:
     bench.elect()
     bench.accept("b")
     for leader in ("a", "a", "a", "", "", ""):
-        bench.group.beat("b", GroupBeat(0, bench.group.term, leader, 0), bench.now)
+        bench.group.beat("b", GroupStatus(0, bench.group.term, leader, 0), bench.now)
         bench.pass_time(100_000)
     assert bench.group.leadership is not None
-    bench.group.beat("b", GroupBeat(0, bench.group.term, "", 0), bench.now)
+    bench.group.beat("b", GroupStatus(0, bench.group.term, "", 0), bench.now)
     bench.pass_time(100_000)
     assert bench.group.leadership is None
 
 
 def follower_heartbeats(bench: Bench, count: int, last: int) -> None:
     for _ in range(count):
-        bench.group.beat("b", GroupBeat(0, bench.group.term, "a", 0, last), bench.now)
+        bench.group.beat("b", GroupStatus(0, bench.group.term, "a", 0, last), bench.now)
         bench.pass_time(100_000)
 
 
@@ -730,7 +730,7 @@ def silent(bench: Bench, *peers: str) -> None:
         assert bench.node.lanes.echo_due(peer, bench.now + bench.node.config.suspicion_us) is not None
     bench.now += 2 * bench.node.config.suspicion_us
     for peer in ("b", "c"):
-        bench.group.beat(peer, GroupBeat(0, bench.group.term, "a", 0), bench.now)
+        bench.group.beat(peer, GroupStatus(0, bench.group.term, "a", 0), bench.now)
 
 
 @pytest.mark.parametrize(

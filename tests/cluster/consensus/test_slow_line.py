@@ -10,10 +10,10 @@ import pytest
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
-    Beat,
     Echo,
     EchoReply,
-    GroupBeat,
+    GroupStatus,
+    Heartbeat,
     Message,
     Ready,
     size_of,
@@ -71,8 +71,8 @@ class Line:
         if self.node.now % (50 * STEP_US) == 0:
             self._beats += 1
             for peer in ("b", "c"):
-                lines = [GroupBeat(p, group.term, "a", 0) for p, group in core.groups.items()]
-                beat = Beat((1 << 40) + self._beats, lines, hears=("a", "b", "c"))
+                lines = [GroupStatus(p, group.term, "a", 0) for p, group in core.groups.items()]
+                beat = Heartbeat((1 << 40) + self._beats, lines, hears=("a", "b", "c"))
                 core.receive_beat(peer, beat, self.node.now)
         core.tick(self.node.now)
         self.node.turn()

@@ -12,9 +12,9 @@ import pytest
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
-    Beat,
     CommitNotice,
-    GroupBeat,
+    GroupStatus,
+    Heartbeat,
     Message,
     RequestVote,
     Role,
@@ -122,14 +122,14 @@ def test_a_leader_rejects_invalid_messages(said: str) -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        GroupBeat(0, 2, "c", 0),  # a second leader
-        GroupBeat(0, FAR, "c", 0),
-        GroupBeat(0, FAR, "", 0),
-        GroupBeat(0, LAST, "c", 0),
-        GroupBeat(0, 2, "", LAST),
+        GroupStatus(0, 2, "c", 0),  # a second leader
+        GroupStatus(0, FAR, "c", 0),
+        GroupStatus(0, FAR, "", 0),
+        GroupStatus(0, LAST, "c", 0),
+        GroupStatus(0, 2, "", LAST),
     ],
 )
-def test_group_heartbeats_are_validated_too(line: GroupBeat) -> None:
+def test_group_heartbeats_are_validated_too(line: GroupStatus) -> None:
     bench = follower()
     with pytest.raises(ProtocolViolation):
         bench.group.beat("c", line, bench.now)
@@ -169,21 +169,21 @@ def core() -> MultiRaft:
     return core_of(SimDisk([0]), partition_count=2)
 
 
-@pytest.mark.parametrize("line", [GroupBeat(2, 1, "b", 0), GroupBeat(1, LAST, "b", 0)])
-def test_heartbeat_state_for_unhosted_partitions_is_bounded(line: GroupBeat) -> None:
+@pytest.mark.parametrize("line", [GroupStatus(2, 1, "b", 0), GroupStatus(1, LAST, "b", 0)])
+def test_heartbeat_state_for_unhosted_partitions_is_bounded(line: GroupStatus) -> None:
     node = core()
     with pytest.raises(ProtocolViolation):
-        node.receive_beat("b", Beat(1, [line]), 0)
+        node.receive_beat("b", Heartbeat(1, [line]), 0)
     assert node.registry.leader_of(1) is None
 
 
 def test_a_reordered_heartbeat_is_ignored() -> None:
     """It was sent before the election, and would make the follower forget its leader."""
     node = core()
-    node.receive_beat("b", Beat(8, [GroupBeat(0, 1, "b", 0)]), 0)
-    node.receive_beat("b", Beat(7, [GroupBeat(0, 1, "", 0)]), 0)
+    node.receive_beat("b", Heartbeat(8, [GroupStatus(0, 1, "b", 0)]), 0)
+    node.receive_beat("b", Heartbeat(7, [GroupStatus(0, 1, "", 0)]), 0)
     assert node.leader_of(0) == "b"
-    node.receive_beat("b", Beat(9, [GroupBeat(0, 1, "", 0)]), 0)
+    node.receive_beat("b", Heartbeat(9, [GroupStatus(0, 1, "", 0)]), 0)
     assert node.leader_of(0) is None
 
 

@@ -33,10 +33,10 @@ from typing import Any
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
-    Beat,
     CommitNotice,
     Echo,
     EchoReply,
+    Heartbeat,
     Message,
     ReadRound,
     ReadRoundReply,
@@ -127,7 +127,7 @@ class Interpreter:
         self._nodes: dict[str, _Node] = {}
         self._members: tuple[str, ...] = ()
         self._cuts: dict[tuple[str, str], None] = {}
-        self._mail: deque[tuple[str, str, list[Message] | Beat]] = deque()
+        self._mail: deque[tuple[str, str, list[Message] | Heartbeat]] = deque()
         self._config = ConsensusConfig()
         self._partitions = 1
         self._events = 0
@@ -316,7 +316,7 @@ class Interpreter:
             receiver = self._nodes[target].core
             if receiver is None or self._is_cut(sender, target):
                 continue
-            if isinstance(payload, Beat):
+            if isinstance(payload, Heartbeat):
                 receiver.receive_beat(sender, payload, self._now)
             else:
                 receiver.receive(sender, payload, self._now)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from allsource.cluster.consensus.messages import Append, AppendReply, Beat, Echo, GroupBeat, Message
+from allsource.cluster.consensus.messages import Append, AppendReply, Echo, GroupStatus, Heartbeat, Message
 from allsource.cluster.protocol import message_codec
 from allsource.cluster.protocol.codec import (
     Op,
@@ -109,7 +109,7 @@ def test_messages_round_trip(message: Message) -> None:
 
 def test_a_heartbeat_round_trips() -> None:
     assert decode_beat(unpack(encode_beat(BEAT))) == BEAT
-    flags = [name for name in Beat.__struct_fields__ if type(getattr(BEAT, name)) is bool]
+    flags = [name for name in Heartbeat.__struct_fields__ if type(getattr(BEAT, name)) is bool]
     assert flags
     for flag in flags:  # one at a time, to detect a flag that is not encoded
         beat = replace(BEAT, **{flag: True})
@@ -350,7 +350,7 @@ def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
     echo, reply = Echo(7), AppendReply(1, 2, True, 3, 0)
     frame = unpack(packed(Kind.MESSAGES, [9, 7, "new"], [4, 1, 2, True, 3, 0, 0, 0, {"new": 1}, 5]))
     assert decode_messages(frame) == [echo, reply]
-    beat = Beat(5, [GroupBeat(0, 1, "n1", 2)], map_version=3)
+    beat = Heartbeat(5, [GroupStatus(0, 1, "n1", 2)], map_version=3)
     listed = unpack(encode_beat(beat))
     listed[2][0].append("new")
     assert decode_beat([*listed, "new"]) == beat

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from allsource.cluster.protocol.frames import FrameParser, ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.kinds import UNPROVED_BYTES_MAX, Kind
-from allsource.cluster.protocol.node_session import BeatArrived, Messages, Requests, ServerSession
+from allsource.cluster.protocol.node_session import HeartbeatArrived, Messages, Requests, ServerSession
 from allsource.cluster.protocol.payload import BATCH_BYTES, BATCH_ITEMS_MAX
 from allsource.cluster.protocol.requests import (
     AppendPart,
@@ -87,7 +87,7 @@ def test_messages_and_requests_share_the_data_channel() -> None:
 def test_heartbeats_use_the_heartbeat_channel() -> None:
     one, other = pair(dialler(channel="beat"))
     one.beat(BEAT)
-    assert deliver(one, other) == [BeatArrived(BEAT)]
+    assert deliver(one, other) == [HeartbeatArrived(BEAT)]
 
 
 def test_what_was_taken_is_not_sent_again() -> None:

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
-    Beat,
     CommitNotice,
     Echo,
     EchoReply,
-    GroupBeat,
+    GroupStatus,
+    Heartbeat,
     Message,
     ReadRound,
     ReadRoundReply,
@@ -36,10 +36,10 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    GroupHeartbeat,
     Lag,
     ListStreams,
     MarkState,
-    MemberBeat,
     MemberShare,
     OnBehalf,
     PartitionPage,
@@ -139,13 +139,13 @@ REQUESTS: list[Request] = [
     PassOn(ReadStats(3)),
     PassOn(ReadTag("t", 3)),
     PassOn(ReadMark(3, "a consumer")),
-    MemberBeat("billing"),
-    MemberBeat("ü" * 32, "a member", (0, 31), 2**63 - 1, True),
-    PassOn(MemberBeat("billing", "a member", (5,))),
+    GroupHeartbeat("billing"),
+    GroupHeartbeat("ü" * 32, "a member", (0, 31), 2**63 - 1, True),
+    PassOn(GroupHeartbeat("billing", "a member", (5,))),
     Ping(),
     OnBehalf("orders", AppendRequest((AppendPart("account-1", -1, CHUNKS),), 3, MARKS[:1])),
     OnBehalf("ü", ReadStream("account-1", 3)),
-    OnBehalf("orders", PassOn(MemberBeat("billing", "a member", (5,)))),
+    OnBehalf("orders", PassOn(GroupHeartbeat("billing", "a member", (5,)))),
     ReadLag(3, 2, "order-", ("Paid",), ("Viewed",), True),
 ]
 
@@ -217,9 +217,9 @@ MESSAGES: list[Message] = [
     EchoReply((3 << 32) + 5),
 ]
 
-BEAT = Beat(
+BEAT = Heartbeat(
     12,
-    [GroupBeat(0, 1, "n1", 2, 3, False), GroupBeat(31, 3, "", 2**40, 2**41, True)],
+    [GroupStatus(0, 1, "n1", 2, 3, False), GroupStatus(31, 3, "", 2**40, 2**41, True)],
     hears=("n2", "n3"),
     damaged=(7,),
     wall_us=1_800_000_000_000_000,

@@ -8,9 +8,9 @@ import pytest
 
 from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import (
-    Beat,
     CommitNotice,
     Damage,
+    Heartbeat,
     ReadResult,
     Ready,
     Role,
@@ -106,7 +106,7 @@ class World:
     def send_messages(self, peer: str, messages: list[Any]) -> None:
         self.trace.append(f"send {peer} {len(messages)}")
 
-    def send_beat(self, peer: str, beat: Beat) -> None:
+    def send_beat(self, peer: str, beat: Heartbeat) -> None:
         self.trace.append(f"beat {peer}")
 
     def traffic(self, peer: str) -> Traffic:
@@ -121,7 +121,7 @@ def full_ready(number: int = 1, *partitions: int) -> Ready:
         writes=[PartitionWrite(p, HardState(1, "", 0)) for p in partitions or (0,)],
         number=number,
         send={"n2": [CommitNotice(p, 1, 1) for p in partitions or (0,)]},
-        beats={"n2": Beat(1, [])},
+        beats={"n2": Heartbeat(1, [])},
         changes=[CHANGE],
         committed=[(p, 9) for p in partitions or (0,)],
         reads=[READ],

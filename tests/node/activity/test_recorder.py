@@ -10,7 +10,7 @@ import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
-from allsource.cluster.protocol.requests import MemberBeat, ReadMark, ReadStream
+from allsource.cluster.protocol.requests import GroupHeartbeat, ReadMark, ReadStream
 from allsource.config.schema import Limits
 from allsource.node.activity import recorder
 from allsource.node.activity.failovers import FailoverWatch
@@ -77,7 +77,7 @@ async def test_every_node_has_the_traffic_of_the_node_that_served_it() -> None:
 
 async def test_the_clusters_own_reads_are_no_traffic() -> None:
     async with Cluster(1) as cluster:
-        for request in (ReadStream("$retention"), ReadMark(0, "billing"), MemberBeat("billing")):
+        for request in (ReadStream("$retention"), ReadMark(0, "billing"), GroupHeartbeat("billing")):
             await cluster.ask("n1", request)
         assert cluster.metrics["n1"].histogram(QUERY).count >= 3
         cursor = report(cluster).cursor

@@ -19,7 +19,7 @@ from allsource.client import AccessDenied, Client, NewEvent, Unavailable
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     DescribeCluster,
-    MemberBeat,
+    GroupHeartbeat,
     Ping,
     Pong,
     ReadMark,
@@ -102,7 +102,7 @@ def test_requests_without_events_are_always_admitted() -> None:
     account = UserAccounts(events_per_s=1)
     assert account.ask(append_of(50)) == 0
     mark = AppendRequest((), marks=(Mark("billing", 1, 0),), partition=0)
-    for asked in (DescribeCluster(), Ping(), MemberBeat("billing"), ReadMark(0, "billing"), mark):
+    for asked in (DescribeCluster(), Ping(), GroupHeartbeat("billing"), ReadMark(0, "billing"), mark):
         assert account.ask(asked) == 0
     assert account.ask(ReadStream("s")) > 0
 

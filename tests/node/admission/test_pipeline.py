@@ -134,7 +134,7 @@ async def test_a_request_that_the_service_fails_on_releases_its_slot_once(replie
 
 async def test_the_service_is_told_the_user() -> None:
     assert (await user_admission().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
-    with_key = User("", has_key=True)
+    with_key = User("", is_superuser=True)
     assert (await Asker(with_key, Admission()).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
 
 

@@ -24,7 +24,7 @@ from allsource.storage.model.events import NewEvent
 from tests.node.users import grant
 
 READER, OPERATOR, ADMINISTRATOR = (User("one", grants=(grant(role),)) for role in ("read", "ops", "admin"))
-ANYBODY = User("(the clients' key)", has_key=True)
+ANYBODY = User("(the clients' key)", is_superuser=True)
 
 
 def shown(user: User, asked: Request, answer: Result) -> Result:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from allsource.cluster.protocol.requests import MemberBeat, ReadStream, StreamPage
+from allsource.cluster.protocol.requests import GroupHeartbeat, ReadStream, StreamPage
 from allsource.node.consumer_groups import host as host_module
 from allsource.node.consumer_groups.coordinator import SESSION_US, SETTLING_US, Assignment, GroupCoordinator
 from allsource.node.consumer_groups.host import GroupHost
@@ -202,7 +202,7 @@ class HostHarness:
 
     def beat(self, group: str, user: str, **more: bool) -> int:
         """Send a heartbeat, and return the number of partitions that the member has."""
-        return len(self.host.beat(MemberBeat(group, "m", **more), 0, 0, user).partitions)
+        return len(self.host.beat(GroupHeartbeat(group, "m", **more), 0, 0, user).partitions)
 
     @property
     def groups(self) -> set[str]:
@@ -238,7 +238,7 @@ def test_groups_without_heartbeats_free_their_slots(monkeypatch: pytest.MonkeyPa
     for number in range(4):
         node.beat(f"g{number}", "ada", leaves=number % 2 == 0)
     for number in range(9):
-        node.host.beat(MemberBeat(f"look{number}"), 0, 0, "ada")
+        node.host.beat(GroupHeartbeat(f"look{number}"), 0, 0, "ada")
     node.now = SESSION_US + 1
     node.beat("other", "ada")
     assert len(node.host._kept) == 1

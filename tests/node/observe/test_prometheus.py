@@ -46,13 +46,13 @@ class View:
     def insecure_calls(self) -> list[InsecureCalls]:
         return InsecureCallers().figures()
 
-    def clock_figures(self) -> ClockMetrics:
+    def clock_metrics(self) -> ClockMetrics:
         return ClockMetrics(-7.5, 60.0, 0.0)
 
     def info(self) -> Mapping[str, str]:
         return {"node": "n1", "cluster": 'a \\ "b"\n'}
 
-    def partition_figures(self) -> list[PartitionMetrics]:
+    def partition_metrics(self) -> list[PartitionMetrics]:
         followers = (FollowerMetrics("n2", 7, True), FollowerMetrics("n3", None, False))
         return [
             PartitionMetrics(0, "n1", True, 4, 17, 24, 0, 900, followers),
@@ -62,16 +62,16 @@ class View:
     def peer_states(self) -> Mapping[str, str]:
         return {"n3": "down", "n2": "up"}
 
-    def membership_figures(self) -> MembershipMetrics:
+    def membership_metrics(self) -> MembershipMetrics:
         return MembershipMetrics(7, {"joining": 1, "member": 3, "leaving": 0}, 12, 3456)
 
-    def retention_figures(self) -> RetentionMetrics:
+    def retention_metrics(self) -> RetentionMetrics:
         return RetentionMetrics(3, {"billing": 2}, {"billing": 1}, False)
 
     def backup_age_s(self) -> float:
         return 3600.0
 
-    def group_figures(self) -> Mapping[str, GroupMetrics]:
+    def group_metrics(self) -> Mapping[str, GroupMetrics]:
         return {"billing": GroupMetrics(3, 1200)}
 
     def storage_properties(self) -> Mapping[str, int]:

@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from allsource.cluster.consensus.messages import (
-    Beat,
     CommitNotice,
+    Heartbeat,
     ReadResult,
     ReadRound,
     Ready,
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.pure
 
 SUSPICION_US = 100_000
 WRITE = PartitionWrite(0, HardState(1, "", 0))
-BEAT = Beat(1, [])
+BEAT = Heartbeat(1, [])
 
 
 class Core:
@@ -110,7 +110,7 @@ class World:
     def send_messages(self, peer: str, messages: list[Any]) -> None:
         self.trace.append(f"send {peer}")
 
-    def send_beat(self, peer: str, beat: Beat) -> None:
+    def send_beat(self, peer: str, beat: Heartbeat) -> None:
         self.trace.append(f"beat {peer}")
 
     # work
@@ -148,7 +148,7 @@ class World:
 
 
 class Shell:
-    def __init__(self, *, sync_inline: bool = False, are_shared: bool = False) -> None:
+    def __init__(self, *, sync_inline: bool = False, has_many_users: bool = False) -> None:
         self.core = Core()
         self.world = World()
         world: Any = self.world
@@ -163,7 +163,7 @@ class Shell:
             suspicion_us=SUSPICION_US,
             work=lambda _: self.world,
             sync_inline=sync_inline,
-            are_shared=lambda: are_shared,
+            has_many_users=lambda: has_many_users,
         )
         self.world.driver = self.driver
 
@@ -300,9 +300,9 @@ async def test_writes_during_a_sync_share_the_next_one(shell: Shell) -> None:
     assert shell.world.syncs == 2
 
 
-@pytest.mark.parametrize("are_shared", [False, True])
-async def test_syncs_are_urgent_while_users_compete(are_shared: bool) -> None:
-    assert Shell(are_shared=are_shared).sync_thread._is_urgent() is are_shared
+@pytest.mark.parametrize("has_many_users", [False, True])
+async def test_syncs_are_urgent_while_users_compete(has_many_users: bool) -> None:
+    assert Shell(has_many_users=has_many_users).sync_thread._is_urgent() is has_many_users
 
 
 async def test_a_node_whose_disk_stalls_does_not_look_alive(shell: Shell) -> None:

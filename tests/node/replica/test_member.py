@@ -10,7 +10,7 @@ import pytest
 import structlog
 from structlog.testing import LogCapture
 
-from allsource.cluster.consensus.messages import Beat
+from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.protocol.requests import AppendResult, ReadStream
 from allsource.node.replica import exit as ending
 from allsource.node.replica.exit import (
@@ -146,7 +146,7 @@ async def test_disk_checks_continue_after_one_fails(monkeypatch: pytest.MonkeyPa
 async def test_nothing_of_a_killed_member_arrives_after_its_end() -> None:
     """Tests the simulated network: a heartbeat after the refused connection would make the node seem up."""
     async with Cluster(3) as cluster:
-        Link(cluster, "n1").send_beat("n2", Beat(1_000_000, []))
+        Link(cluster, "n1").send_beat("n2", Heartbeat(1_000_000, []))
         cluster.kill("n1")
         for _ in range(3):  # loop iterations in which it would have arrived
             await asyncio.sleep(0)

@@ -289,7 +289,7 @@ def test_a_slow_burst_yields_to_the_loop() -> None:
 def shared_write_path() -> WritePath:
     """A `WritePath` that several users send requests to."""
     turns = Scheduler()
-    turns.are_shared = lambda: True
+    turns.has_many_users = lambda: True
     return WritePath(turns)
 
 

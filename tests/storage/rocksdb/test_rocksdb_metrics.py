@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from allsource.storage.open import open_storage
-from allsource.storage.rocksdb import metrics as rocksdb_figures
+from allsource.storage.rocksdb import metrics as rocksdb_metrics
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import LogModel
@@ -26,9 +26,9 @@ def storage(tmp_path: Path) -> Iterator[RocksStorage]:
 def test_rocksdb_knows_every_property(storage: RocksStorage) -> None:
     """RocksDB returns nothing for an unknown property, which would be exported as 0."""
     asked = [
-        *rocksdb_figures._OF_A_FAMILY.values(),
-        *rocksdb_figures._OF_THE_DATABASE.values(),
-        *rocksdb_figures._OF_THE_CACHE.values(),
+        *rocksdb_metrics._OF_A_FAMILY.values(),
+        *rocksdb_metrics._OF_THE_DATABASE.values(),
+        *rocksdb_metrics._OF_THE_CACHE.values(),
     ]
     assert [name for name in asked if storage._database.events.property_value(name) is None] == []
     assert storage._database.events.property_value("rocksdb.no-such-thing") is None

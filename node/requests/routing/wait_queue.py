@@ -13,7 +13,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.storage.model.errors import AllsourceError, NotOwner, Overloaded, ShuttingDown
 
 
-class Parking:
+class WaitQueue:
     """The requests that wait for a route."""
 
     def __init__(self, leader_of: Callable[[int], str | None], instruments: Instruments, most: int) -> None:
@@ -28,7 +28,7 @@ class Parking:
         """Whether the node is shutting down, so that no request may wait."""
 
     def retry(self, context: RequestContext) -> None:
-        """Park a request whose attempt ended without a response, or fail it if it cannot wait."""
+        """Queue a request whose attempt ended without a response, or fail it if it cannot wait."""
         if context.reply is None:
             return
         if context.forwarded:
