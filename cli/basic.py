@@ -24,7 +24,10 @@ from allsource.cli.control.security import ask_members, echo_security, security_
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
+from allsource.cli.members.progress import Progress
+from allsource.cli.members.report import check_health
 from allsource.cli.numbers import counted
+from allsource.cli.options import check_option
 from allsource.cli.output import echo, echo_json, echo_table, note, say, to_type
 from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.targets import Target, target_options
@@ -53,10 +56,12 @@ _JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead
     help="Ask every node for its TLS and authentication modes, and for its plain and anonymous callers."
     " Implied if the responding node is in a transitional mode.",
 )
-def status(target: Target, as_json: bool, security: bool) -> int:
+@check_option
+def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     """Show nodes, partitions and consumer group lag.
 
-    The output is the view of the one node that responds.
+    The output is the view of the one node that responds. Without --check, the exit status is 0 whenever
+    a node responds.
     """
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
     patience_s = GROUPS_S if is_default else target.timeout_s
@@ -68,7 +73,16 @@ def status(target: Target, as_json: bool, security: bool) -> int:
         behind = None if groups is None else {group.name: group.lag for group in groups}
         asked = {} if members is None else {"security": security_json(members)}
         echo_json({**view, "groups_behind": behind, **asked})
-        return 0
+    else:
+        _show_status(status, view, groups)
+        if members is not None:
+            echo_security(members)
+    if check:
+        check_health(Progress(status, late=(), silent=()))
+    return 0
+
+
+def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:
     say(
         f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
         f" {status.durability}"
@@ -96,9 +110,6 @@ def status(target: Target, as_json: bool, security: bool) -> int:
         say("consumer groups: currently unavailable")
     elif groups:
         echo_groups(groups)
-    if members is not None:
-        echo_security(members)
-    return 0
 
 
 def _retention_notes(view: dict[str, Any]) -> Iterator[str]:

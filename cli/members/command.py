@@ -13,8 +13,16 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
 from allsource.cli.members.progress import Progress, is_empty, listening, living, progress, voters
-from allsource.cli.members.report import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
+from allsource.cli.members.report import (
+    ADDRESS_COLUMNS,
+    PLAN_COLUMNS,
+    Planned,
+    check_health,
+    elsewhere,
+    status_json,
+)
 from allsource.cli.members.screen import show, watch
+from allsource.cli.options import check_option
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
@@ -130,12 +138,18 @@ def replace(node: str, config: Path, **how: bool) -> int:
 @config_option
 @click.option("--watch", "watching", is_flag=True, help="Keep updating the display until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
-def status(config: Path, watching: bool, as_json: bool) -> int:
+@check_option
+def status(config: Path, watching: bool, as_json: bool, check: bool) -> int:
     """Show members, replica moves and missing replicas."""
-    return run_loop(_status(load_settings(config, as_client=True), watching=watching, as_json=as_json))
+    if watching and check:
+        raise click.UsageError("--watch runs until Ctrl-C, so it cannot be combined with --check")
+    now = run_loop(_status(load_settings(config, as_client=True), watching=watching, as_json=as_json))
+    if check:
+        check_health(now)
+    return 0
 
 
-async def _status(settings: Settings, *, watching: bool, as_json: bool) -> int:
+async def _status(settings: Settings, *, watching: bool, as_json: bool) -> Progress:
     async with ClusterApi(settings) as api:
         newest = await api.map()
         if watching:
@@ -150,7 +164,7 @@ async def _status(settings: Settings, *, watching: bool, as_json: bool) -> int:
         show(now)
         for line in elsewhere(newest, statuses):
             say(line)
-    return 0
+    return now
 
 
 class _Change:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import click
+
 from allsource.cli.control.status import ClusterStatus, MoveStatus
 from allsource.cli.members.progress import Progress, listening
 from allsource.cli.numbers import duration, ranges, size
@@ -135,16 +137,37 @@ def head(now: Progress) -> str:
 
 def problems(now: Progress) -> list[str]:
     """The problems that need attention, worst first."""
-    nodes, ownerless = now.newest.nodes, now.newest.ownerless()
-    full = [node.id for node in nodes if node.yields and node.state != DOWN]
-    rejecting = [one.partition for one in now.newest.partitions if set(one.replicas) <= set(full)]
+    nodes = now.newest.nodes
+    return [
+        *_outages(now),
+        *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
+        *(f"{node.id} is damaged: {partitions(node.damaged)}" for node in nodes if node.damaged),
+        *(f"{node} has a nearly full disk" for node in now.nearly_full),
+    ]
+
+
+def _outages(now: Progress) -> list[str]:
+    """The problems that keep partitions from accepting writes."""
+    ownerless, full = now.newest.ownerless(), set(now.nearly_full)
+    rejecting = [one.partition for one in now.newest.partitions if full.issuperset(one.replicas)]
     return [
         *([f"no owner, so no writes: {partitions(ownerless)}"] if ownerless else []),
         *([f"no replica has free space, so no writes: {partitions(rejecting)}"] if rejecting else []),
-        *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
-        *(f"{node.id} is damaged: {partitions(node.damaged)}" for node in nodes if node.damaged),
-        *(f"{node} has a nearly full disk" for node in full),
     ]
+
+
+class Degraded(click.ClickException):
+    """Every partition accepts writes, but a node needs attention."""
+
+    exit_code = 3
+
+
+def check_health(now: Progress) -> None:
+    """The test of `--check`. Raises `ClickException` if a partition accepts no writes, else `Degraded` if
+    there is any other problem. A membership change in progress is no problem."""
+    if descriptions := problems(now):
+        kind = click.ClickException if _outages(now) else Degraded
+        raise kind(f"the cluster is not healthy: {'; '.join(descriptions)}")
 
 
 def partitions(numbers: Sequence[int]) -> str:

@@ -590,6 +590,46 @@ def test_plain_status_counts_partitions_without_a_leader(
     assert "32 of 32 partitions have no owner" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("command", ["status", "status --json", "cluster status", "cluster status --json"])
+@pytest.mark.parametrize(
+    ("changed", "fields", "exit_status"),
+    [
+        (0, {}, 0),
+        (1, {"state": "suspect"}, 0),
+        (1, {"damaged": [4]}, 3),
+        (1, {"yields": True}, 3),
+        (3, {"yields": True}, 1),
+        (1, {"state": "down"}, 3),
+        (2, {"state": "down"}, 1),
+    ],
+)
+def test_check_tells_an_outage_from_a_degraded_cluster(
+    toy: ToyCluster,
+    file: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    command: str,
+    changed: int,
+    fields: dict[str, Any],
+    exit_status: int,
+) -> None:
+    view = describe(toy.map, {"n3"} if "state" in fields else ())  # the others lead in place of n3
+    for node in view["nodes"][3 - changed :]:
+        node.update(fields)
+
+    async def fetch(*_: object) -> tuple[dict[str, Any], None]:
+        return view, None
+
+    monkeypatch.setattr(ask, "_status", fetch)
+    toy.service.meet = lambda request, reply: ClusterView(view)
+    words = [*command.split(), "--config", str(file)]
+    assert run(words) == 0
+    unchecked = capsys.readouterr()
+    assert run([*words, "--check"]) == exit_status
+    checked = capsys.readouterr()
+    assert (checked.out, "n3" in checked.err) == (unchecked.out, bool(exit_status))
+
+
 def test_remaining_time_is_estimated_from_progress() -> None:
     estimate = TimeEstimate()
     estimate.add(0.0, 1000)
