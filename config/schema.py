@@ -146,8 +146,7 @@ class Limits:
 
     reserved_streams: Annotated[str, Choice(("refuse", "allow"))] = "refuse"
     """Whether holders of the client secret can create streams whose names begin with `$`, other than
-    `$cluster` and `$audit`, and whether the streams `.` and `..` can be created. A node upgraded from
-    release 0.1 defaults to `allow`."""
+    `$cluster` and `$audit`, and whether the streams `.` and `..` can be created. See also `upgraded`."""
 
 
 @dataclass(frozen=True)
@@ -160,7 +159,7 @@ class HttpSettings:
 
     msgpack_data: Annotated[str, Choice(("bin", "values"))] = "bin"
     """How msgpack bodies and responses carry JSON data: as JSON text in a bin, byte for byte, or as msgpack
-    values. A node upgraded from release 0.1 defaults to `values`. The same on every node."""
+    values. The same on every node. See also `upgraded`."""
 
     programs_use_any_host: bool = False
     """Whether only browsers must use a known `Host`. Not a key of the file; see `upgraded`."""
@@ -173,7 +172,7 @@ class HttpSettings:
 
     console: Annotated[bool, Boolean()] = True
     """Whether the node serves the web console at `/ui/`, and accepts requests from the console pages of
-    other members. Nodes of release 0.2 reject a file with this key."""
+    other members."""
 
 
 @dataclass(frozen=True)

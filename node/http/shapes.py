@@ -282,9 +282,7 @@ class ClusterView(TypedDict):
     ]
     replication_factor: int
     map_version: int
-    has_deletions: Annotated[
-        bool, Meta(description="Whether this node's store has had deletions, which 0.2 cannot read.")
-    ]
+    has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")]
     stored_bytes: _Count
     nodes: list[NodeView]
     partitions: list[PartitionView]
