@@ -11,6 +11,7 @@ import errno
 from collections.abc import Mapping
 
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.storage.model.backoff import backoff_s
 
 FIRST_S = 0.01
 LONGEST_S = 0.5
@@ -25,17 +26,6 @@ _SOMETHING_ELSE = frozenset(
 )
 """The codes which suggest that another program or another node listens at the address."""
 _NO_IPV6 = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
-
-
-def backoff_s(failures: int, jitter: float, longest_s: float) -> float:
-    """The seconds to wait after this many consecutive failures: 0, then 10 ms, doubling up to `longest_s`.
-
-    `jitter`, from 0 to 1, scales that to between half and all of it, so that callers do not retry in step.
-    """
-    if not failures:
-        return 0.0
-    doubled: float = FIRST_S * 2 ** (min(failures, _ENOUGH) - 1)
-    return min(doubled, longest_s) * (0.5 + 0.5 * jitter)
 
 
 def is_refusal(error: Exception | None) -> bool:
@@ -88,4 +78,4 @@ class Redial:
         timed out, which counts as the wait."""
         failures = min(self._failures, 1) if at_once else self._failures
         self._failures = min(self._failures + 1, _ENOUGH)
-        return backoff_s(failures, jitter, LONGEST_S)
+        return backoff_s(failures, FIRST_S, LONGEST_S, jitter)

@@ -13,7 +13,6 @@ from typing import Any, Protocol
 
 import msgspec
 
-from allsource.cluster.protocol.redial import backoff_s
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
@@ -41,6 +40,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.storage.model.append import settles
+from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -70,7 +70,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
     Ping: Pong,
 }
 
-_BACKOFF_MAX_S = 0.25
+_BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.01, 0.25
 
 
 class RetryAction(Enum):
@@ -142,7 +142,7 @@ class Call(msgspec.Struct, eq=False):
 
     def backoff_s(self, jitter: float) -> float:
         """How long to wait before the next attempt; `jitter` is in [0, 1)."""
-        return backoff_s(self.attempts + 1, jitter, _BACKOFF_MAX_S)
+        return backoff_s(self.attempts + 1, _BACKOFF_FIRST_S, _BACKOFF_MAX_S, jitter)
 
 
 def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:

@@ -8,6 +8,6 @@ Modules
     background   restarts a background task after an unexpected exception
 
 Constraints
-    The client imports this package, so it uses only the standard library and `model.errors`. It uses gevent
+    The client imports this package, so it uses only the standard library and `model`. It uses gevent
     only if the application has applied gevent's monkey patches, and uvloop only on request.
 """

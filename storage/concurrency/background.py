@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from allsource.storage.model.backoff import backoff_s
+
 RESTART_S = 1.0
 """The pause before the first restart. It doubles while the task keeps failing."""
 RESTART_MAX_S = 30.0
@@ -18,16 +20,15 @@ async def keep_running(work: Callable[[], Awaitable[object]], name: str) -> None
     """Run `work()` until it returns or is cancelled. After an exception, report it to the loop's exception
     handler, which logs it, and run `work()` again. `name` says what the work is, for the log."""
     loop = asyncio.get_running_loop()
-    pause_s = RESTART_S
+    failures = 0
     while True:
         began = loop.time()
         try:
             await work()
             return
         except Exception as error:
-            if loop.time() - began > RESTART_MAX_S:
-                pause_s = RESTART_S
+            failures = 1 if loop.time() - began > RESTART_MAX_S else failures + 1
+            pause_s = backoff_s(failures, RESTART_S, RESTART_MAX_S)
             message = f"{name} failed unexpectedly, and starts again in {pause_s:g} s"
             loop.call_exception_handler({"message": message, "exception": error})
         await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, RESTART_MAX_S)

@@ -8,6 +8,7 @@ Modules
     events         `NewEvent` and `Event`
     json_text      JSON encoding and validation of event data
     times          conversion between microseconds and `datetime`
+    backoff        the wait between the attempts of a retry loop
     printable      escapes untrusted text for terminals
     chunks         packed, optionally compressed events, as they are sent and stored
     batches        `EventBatch`: events as columns, for bulk appends and scans

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
@@ -34,6 +35,7 @@ from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
 from allsource.storage.model.append import AppendRequest, check_append, deletion_request
+from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
@@ -188,7 +190,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _transact(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run an append in a transaction, with retries. The module docstring lists the outcomes."""
-        wait = RETRY_AFTER_S
         for left in reversed(range(TRIES)):
             try:
                 return await self._pool.transaction(work)
@@ -201,8 +202,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             except connection_errors() as error:
                 if left == 0 or not is_transient(error):
                     raise explain(error, self.target) from error
-            await asyncio.sleep(wait)
-            wait *= 2
+            await asyncio.sleep(backoff_s(TRIES - left, RETRY_AFTER_S, inf))
         raise AssertionError("the last attempt returns or raises")
 
     # -- scavenging

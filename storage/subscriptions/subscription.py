@@ -27,6 +27,7 @@ from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
 
 from allsource.storage.model.arguments import shown
+from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import (
     AllsourceError,
     Corrupt,
@@ -394,7 +395,7 @@ class Subscription:
 
     async def _span(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
         """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""
-        tries = unreadable = 0
+        failures = unreadable = 0
         while True:
             try:
                 span = await self._follow(track, first, waits=waits, trusted=trusted)
@@ -409,8 +410,8 @@ class Subscription:
             else:
                 self.trouble = None
                 return span
-            await asyncio.sleep(min(_BACKOFF_S * 2**tries, _BACKOFF_MAX_S) * random.uniform(0.5, 1))
-            tries = min(tries + 1, 10)
+            failures += 1
+            await asyncio.sleep(backoff_s(failures, _BACKOFF_S, _BACKOFF_MAX_S, random.random()))
 
     async def _follow(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
         """One span from the feed, in the current history. Raises `HistoryChanged` if events before `first`

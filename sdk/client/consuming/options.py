@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.storage.model.arguments import seconds, shown, whole_number
+from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import GroupFilter
@@ -27,7 +28,7 @@ class Backoff(NamedTuple):
 
     def wait_s(self, attempt: int) -> float:
         """The delay after this attempt, counted from 1."""
-        return float(min(self.first_s * 2 ** min(attempt - 1, 60), self.most_s))
+        return backoff_s(attempt, self.first_s, self.most_s)
 
 
 Poison: TypeAlias = Literal["stop", "park"]

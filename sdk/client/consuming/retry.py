@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from allsource.client.errors import ClientClosed
+from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable
 
 _T = TypeVar("_T")
@@ -26,20 +27,21 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
 
     Once `given_up` is set, these two errors raise `RetryAbandoned` instead.
     """
-    wait_s = FIRST_S
+    failures = 0
     while True:
         try:
             return await call()
         except ClientClosed:
             raise
         except (Unavailable, OutcomeUnknown) as away:
+            failures += 1
+            wait_s = backoff_s(failures, FIRST_S, MOST_S)
             if given_up is None:
                 await asyncio.sleep(wait_s)
             elif given_up.is_set():
                 raise RetryAbandoned from away
             else:
                 await pause(wait_s, given_up)
-            wait_s = min(2 * wait_s, MOST_S)
 
 
 async def pause(wait_s: float, given_up: asyncio.Event) -> None:

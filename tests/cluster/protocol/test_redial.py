@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.redial import LONGEST_S, STEADY_AFTER_S, Redial, backoff_s, is_refusal
+from allsource.cluster.protocol.redial import LONGEST_S, STEADY_AFTER_S, Redial, is_refusal
 
 REFUSED = ProtocolError("wrong_secret", "another key")
 
@@ -16,11 +16,11 @@ def waits(redial: Redial, count: int) -> list[float]:
 
 def test_the_delay_doubles_each_time() -> None:
     assert waits(Redial(), 9) == pytest.approx([0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.5, 0.5])
-    assert backoff_s(100, 1.0, 0.25) == 0.25
 
 
 def test_jitter_removes_up_to_half_of_the_delay() -> None:
-    assert (backoff_s(3, 0.0, 9), backoff_s(3, 1.0, 9)) == pytest.approx((0.02, 0.04))
+    redial = Redial()
+    assert [redial.next_wait_s(0.0) for _ in range(4)] == pytest.approx([0, 0.005, 0.01, 0.02])
 
 
 def test_a_rejection_causes_the_longest_delay() -> None:
