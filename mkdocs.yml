@@ -66,7 +66,6 @@ nav:
       - Audit log: operating/audit.md
   - Reference:
       - Python API: reference/python.md
-      - HTTP API: reference/http.md
       - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
@@ -74,6 +73,18 @@ nav:
       - Compatibility: reference/compatibility.md
       - Metrics: reference/metrics.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
+  - HTTP API:
+      - Conventions: reference/http.md
+      - Append: reference/http/append.md
+      - Read: reference/http/read.md
+      - Delete: reference/http/delete.md
+      - Retention: reference/http/retention.md
+      - Subscribe: reference/http/subscribe.md
+      - Consumer groups: reference/http/groups.md
+      - Cluster status: reference/http/cluster.md
+      - Membership: reference/http/membership.md
+      - Maintenance: reference/http/maintenance.md
+      - Health and discovery: reference/http/node.md
   - Internals:
       - Architecture: source/ARCHITECTURE.md
       - Write and read paths: internals/write-and-read-path.md

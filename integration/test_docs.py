@@ -14,7 +14,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.targets import DEFAULT_CONFIG
 from integration.harness import Clusters, needs_curl, shell
-from tests.examples import DOCS, README, commands, fenced, page, replaced
+from tests.examples import DOCS, README, commands, fenced, http_reference, page, replaced
 
 ROOT = README.parent
 
@@ -42,7 +42,7 @@ def same(shown: Any, answered: Any, where: str = "") -> list[str]:
 
 @needs_curl
 async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_path: Path) -> None:
-    text = "".join(map(page, ("reference/http", "guides/cloudevents", "reference/errors")))
+    text = http_reference() + page("guides/cloudevents") + page("reference/errors")
     cluster = await clusters.start(1)
     here = cluster.url("n1").removeprefix("http://")
     examples = re.findall(r"^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^```$)?", text, re.MULTILINE | re.DOTALL)

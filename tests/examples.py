@@ -15,6 +15,13 @@ def page(name: str) -> str:
     return (DOCS / f"{name}.md").read_text()
 
 
+def http_reference() -> str:
+    """The text of the HTTP reference: its first page, then the topics in the order of that page's table."""
+    first = page("reference/http")
+    topics = re.findall(r"^\| \[.+\]\((http/\w+)\.md\)", first, re.MULTILINE)
+    return "".join([first, *(page(f"reference/{topic}") for topic in topics)])
+
+
 def fenced(text: str, language: str) -> list[str]:
     """The blocks between ```` ```language ```` and ```` ``` ````, in order."""
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)

@@ -19,11 +19,11 @@ from allsource.node.http.backups import LogPage
 from allsource.node.http.errors import status_of
 from allsource.node.http.streams import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
-from tests.examples import page
+from tests.examples import http_reference, page
 from tests.toy_service import ToyService
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = page("reference/http")
+PAGE = http_reference()
 HTTP_SOURCES = ROOT / "node" / "http"
 
 NEVER_ANSWERED = {
@@ -106,7 +106,7 @@ async def http() -> AsyncIterator[TestClient[Any, Any]]:
 
 def sections() -> dict[str, str]:
     """Return the page's text for each route, keyed by `METHOD /path`."""
-    found = re.findall(r"^### `([A-Z]+ /[^`]*)`\n(.*?)(?=^##)", PAGE, re.MULTILINE | re.DOTALL)
+    found = re.findall(r"^###? `([A-Z]+ /[^`]*)`\n(.*?)(?=^#|\Z)", PAGE, re.MULTILINE | re.DOTALL)
     assert len(found) == len(dict(found)), "a route stands there twice"
     return dict(found)
 
