@@ -46,7 +46,7 @@ from allsource.config.values import (
 )
 
 NODES_MAX = 15
-"""Heartbeats and connections grow with the square of the node count. The tests cover up to 15 nodes."""
+"""Heartbeats and connections grow with the square of the node count. The largest tested cluster has 8."""
 
 _DAY_MS = 86_400_000
 

@@ -40,8 +40,8 @@ _Metadata = Annotated[Raw, _raw_value_schema("Any JSON value; null means no meta
 _Id = Annotated[
     Raw,
     _raw_value_schema(
-        "A UUID that makes the append idempotent, with no time limit. Without it, a retry stores a "
-        "second event.",
+        "A UUID that makes the append idempotent, until its events have been deleted for "
+        "`scavenge.deduplication_window`. Without it, a retry stores a second event.",
         schemas.EVENT_ID,
     ),
 ]

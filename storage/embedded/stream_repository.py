@@ -1,8 +1,9 @@
 """`EventStreamRepository`: the API for appending to streams and reading them, on any backend.
 
 A repository gives the cluster's guarantees with a single replica. An append is atomic, is checked against
-the expected version, and returns when it is durable. A retry with the same event ids is always idempotent.
-A read never returns events that a power loss could undo.
+the expected version, and returns when it is durable. A retry with the same event ids is idempotent, until
+the events have been deleted for the deduplication window. A read never returns events that a power loss
+could undo.
 
 A stream exists from its first event on, even if truncation leaves it empty. Every method of every backend
 raises `NotFound` for a missing or deleted stream, and `StreamDeleted` for one that was deleted forever.

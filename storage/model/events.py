@@ -81,7 +81,8 @@ class NewEvent(_Fields):
     """An event that is not stored yet. The constructor validates it and raises `InvalidRequest`.
 
     `data` is one JSON value in UTF-8, or any bytes with `encoding=BINARY`. `metadata` is any bytes, usually
-    JSON. `id` is the UUID's 16 bytes. A retry with the same id is always idempotent.
+    JSON. `id` is the UUID's 16 bytes. A retry with the same id is idempotent, until the append's events
+    have been deleted for the deduplication window (24 hours by default).
     """
 
     __slots__ = ()
