@@ -227,7 +227,7 @@ FORMS: dict[str, Form] = {
     "from_zero": Form("`from_version=0` or `from_position=0`", "`None`, or no argument"),
     "limit_zero": Form("`limit=0` for all events or streams of a repository", "`limit=None`"),
     "route_read": Form("`RequestRouter.route_read`", "`route` or `route_local`"),
-    "yields": Form("`NodeRegistry.yields`, `set_node_yields` or `Node.yields`", "`readiness`"),
+    "yields": Form("`yields` of `Node` and `NodeRegistry`, or `set_node_yields`", "`readiness`"),
     "page_chunks": Form("`PartitionPage.chunks`", "`runs`"),
     "dataclass": Form("`dataclasses.replace` or `asdict` on an event or a result", "`_replace`, `_asdict`"),
     "json_values": Form("A non-string key or a lone surrogate in JSON", "string keys, valid text"),

@@ -28,7 +28,7 @@ The registry is not thread-safe. The daemon uses it only from its event loop.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from enum import Enum
 
 from allsource.cluster.membership import placement
@@ -52,7 +52,7 @@ REPLICATION_FACTOR = 3
 """The default. A partition never has more replicas than there are members."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, init=False)
 class Node:
     """A member, as the registry describes it.
 
@@ -66,6 +66,26 @@ class Node:
     assigned_partitions: tuple[int, ...] = ()
     incarnation: int = 0
     readiness: Readiness = Readiness.WILLING
+
+    def __init__(
+        self,
+        id: str,
+        address: str = "",
+        healthy: bool = True,
+        assigned_partitions: tuple[int, ...] = (),
+        incarnation: int = 0,
+        readiness: Readiness | bool = Readiness.WILLING,
+        *,
+        yields: bool | None = None,
+    ) -> None:
+        """`yields` is deprecated. It can also stand in the position of `readiness`."""
+        given = readiness if yields is None else yields
+        if not isinstance(given, Readiness):
+            compat.warn("yields")
+            given = Readiness.YIELDS if given else Readiness.WILLING
+        values = (id, address, healthy, assigned_partitions, incarnation, given)
+        for field, value in zip(fields(self), values, strict=True):
+            object.__setattr__(self, field.name, value)
 
     @property
     def yields(self) -> bool:

@@ -12,7 +12,7 @@ import pytest
 
 from allsource.cli.groups import states_of_groups
 from allsource.client import BlockingClient, InvalidRequest, NewEvent, NotFound, WrongExpectedVersion
-from allsource.cluster.membership.registry import NodeRegistry, Readiness
+from allsource.cluster.membership.registry import Node, NodeRegistry, Readiness
 from allsource.cluster.membership.router import Forward, RequestRouter
 from allsource.config import compat
 from allsource.repository import open_repository
@@ -121,6 +121,18 @@ def test_blobs_are_those_of_the_release():
     for bad in (b"", b"\x90", b"\x91\x01", blob[:-1]):
         with pytest.raises(InvalidRequest):
             blobs.check_blob(bad, events_max=1000, event_bytes_max=10)
+
+
+@pytest.mark.parametrize(("yields", "readiness"), [(True, Readiness.YIELDS), (False, Readiness.WILLING)])
+def test_a_node_takes_yields_as_a_keyword_and_in_its_old_position(yields, readiness):
+    leaving = Node("a", "h:1", readiness=Readiness.LEAVES)
+    for build in (
+        lambda: Node("a", "h:1", yields=yields),
+        lambda: Node("a", "h:1", True, (), 0, yields),
+        lambda: dataclasses.replace(leaving, yields=yields),
+    ):
+        with pytest.warns(DeprecationWarning, match="readiness"):
+            assert build() == Node("a", "h:1", readiness=readiness)
 
 
 def test_the_registry_and_the_router_keep_their_old_methods():

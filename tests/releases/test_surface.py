@@ -18,7 +18,7 @@ CONFLICTS = {
     FORMAT_1: [
         r"positional allsource\.client\.(Blocking)?Client\.append\(2: expected\)",  # same place, new name
         r"positional allsource\.config\.schema\.StorageSettings\(4: dsn\)",
-        r"(keyword|positional) allsource\.cluster\.registry\.Node\((5: )?yields\)",
+        r"positional allsource\.cluster\.registry\.Node\(5: yields\)",  # same place, new name
         r"(positional|requires) allsource\.storage\.answers\.Appended\(.*",
         r"(keyword|positional|requires) allsource\.storage\.answers\.StreamInfo\(.*ted_at\)",
         r"(keyword|positional|requires) allsource\.storage\.answers\.PartitionStats\(.*est_update\)",
