@@ -38,7 +38,7 @@ _BY_FOLDER = {
     "node.replica": "driver member",
     "node.requests": "context queue service",
     "node.requests.read": "long_polls pages reads",
-    "node.requests.routing": "parking retries",
+    "node.requests.routing": "retries wait_queue",
     "node.requests.write": "batcher log_view pending responder service_rate",
     "storage.model": "append chunks entry expected log packing partition recent writes",
     "storage.reading": "committed entries filters reader rereads runs scans",
