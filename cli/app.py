@@ -17,6 +17,7 @@ import click
 
 from allsource.cli.output import note
 from allsource.config.load import ConfigFault
+from allsource.config.version import VERSION
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 
 FAILED, USAGE, DEFECT, INTERRUPTED = 1, 2, 70, 130
@@ -76,7 +77,7 @@ class _LazyGroup(click.Group):
 
 
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="allsource", message="allsource %(version)s")
+@click.version_option(VERSION, message="allsource %(version)s")
 def cli() -> None:
     """Run and operate allsource, a partitioned event store replicated with Raft.
 

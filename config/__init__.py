@@ -17,7 +17,7 @@
 * `network_exposure`, `file_permissions`: warnings about unprotected ports and readable secrets.
 * `client_secret`: derives the client secret from the cluster secret.
 * `admin_key`: signs and verifies administrative HTTP requests.
-* `compat`: the old names and forms of released commits. Every package may import it.
+* `version`, `compat`: the version, and the old names and forms of the releases. Every package may use them.
 * `upgraded`: what stays valid in the config file of a cluster that release 0.1 created.
 * `*.yaml`: example clusters of one to eight nodes.
 

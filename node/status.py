@@ -26,6 +26,7 @@ from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
+from allsource.config.version import VERSION
 from allsource.node.activity.traffic import stored_bytes
 from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
@@ -162,6 +163,7 @@ class NodeStatus:
         return {
             "node": self._node_id,
             "pid": os.getpid(),
+            "version": VERSION,
             "cluster": self._settings.cluster_name,
             "cluster_id": self._settings.cluster_id,
             "founding_id": self.founding_id(),

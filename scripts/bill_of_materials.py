@@ -24,6 +24,8 @@ from packaging.licenses import InvalidLicenseExpression, canonicalize_license_ex
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from allsource.config.version import VERSION
+
 LOCK = Path(__file__).with_name("requirements.lock")
 ALLOWED = frozenset(
     {
@@ -105,9 +107,7 @@ def bill(materials: Iterable[Material]) -> dict[str, Any]:
     """The bill of materials. The same packages always give the same result."""
     required, optional = needed_by("allsource"), needed_by("allsource", ["all"])
     scopes = {**dict.fromkeys(optional, "optional"), **dict.fromkeys(required, "required")}
-    root = _component(
-        "application", "allsource", distribution("allsource").version, licence_of("allsource")
-    )
+    root = _component("application", "allsource", VERSION, licence_of("allsource"))
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",

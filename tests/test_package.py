@@ -33,4 +33,4 @@ def test_importing_it_loads_no_server_and_no_database():
 
 
 def test_it_runs_as_a_module_and_knows_its_version():
-    assert allsource.__version__ in python("-m", "allsource", "--version")
+    assert python("-m", "allsource", "--version").split() == ["allsource", allsource.__version__]

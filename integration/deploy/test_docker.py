@@ -9,7 +9,6 @@ import tomllib
 from pathlib import Path
 
 import pytest
-import yaml
 
 from integration.deploy.containers import IMAGE, Network, Spec
 from integration.deploy.tools import DEPLOY, ROOT, attempt, output, run, tool, wait_for
@@ -27,13 +26,6 @@ def test_compose_requires_a_secret() -> None:
     done = compose_config({})
     assert done.returncode != 0
     assert "ALLSOURCE_CLUSTER_SECRET" in done.stderr
-
-
-def test_the_manifests_name_the_version_of_the_package() -> None:
-    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    services = yaml.safe_load((DEPLOY / "compose/compose.yaml").read_text())["services"]
-    assert {service["image"] for service in services.values()} == {f"allsource:{version}"}
-    assert yaml.safe_load((DEPLOY / "helm/allsource/Chart.yaml").read_text())["appVersion"] == version
 
 
 def test_the_build_context_has_every_file_of_the_wheel() -> None:

@@ -261,6 +261,7 @@ class ClusterView(TypedDict):
 
     node: str
     pid: int
+    version: Annotated[str, Meta(description="The version of allsource that this node runs.")]
     cluster: str
     cluster_id: str
     founding_id: str

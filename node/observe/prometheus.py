@@ -18,7 +18,6 @@ import platform
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
-from importlib.metadata import version
 from typing import NamedTuple, Protocol
 
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
@@ -34,6 +33,7 @@ from prometheus_client.registry import Collector
 
 from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
+from allsource.config.version import VERSION
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
@@ -335,7 +335,7 @@ class _NodeCollector(Collector):
 
 @cache
 def _build() -> dict[str, str]:
-    return {"version": version("allsource"), "python": platform.python_version()}
+    return {"version": VERSION, "python": platform.python_version()}
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:

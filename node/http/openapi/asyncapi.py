@@ -5,11 +5,11 @@ It covers the WebSocket messages and their form as Server-Sent Events.
 
 from __future__ import annotations
 
-from importlib.metadata import version
 from typing import Any
 
 import msgspec
 
+from allsource.config.version import VERSION
 from allsource.node.http.openapi.parameters import SELECTION, START
 from allsource.node.http.shapes import Error, StoredEvent
 from allsource.node.http.subscriptions.transports import GRANT_MAX
@@ -55,7 +55,7 @@ def document(partitions: int, prefix: str = "") -> dict[str, Any]:
         "asyncapi": "3.0.0",
         "info": {
             "title": "allsource",
-            "version": version("allsource"),
+            "version": VERSION,
             "description": "Events as they are committed. The rest of the API is in "
             f"{prefix}/v1/openapi.json.",
             "license": {"name": "Apache-2.0"},

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from importlib.metadata import version
 from typing import Any
 
 import msgspec
 
 from allsource.config.admin_key import SIGNATURE_HEADER
 from allsource.config.schema import Limits
+from allsource.config.version import VERSION
 from allsource.node.http import json_bodies
 from allsource.node.http.bodies import JSON, MSGPACK, body_bytes_max
 from allsource.node.http.callers import PROBES, ROLE_OF
@@ -74,7 +74,7 @@ def document(
         "openapi": "3.1.0",
         "info": {
             "title": "allsource",
-            "version": version("allsource"),
+            "version": VERSION,
             "summary": "A partitioned, replicated event store.",
             "description": _about(limits, partitions),
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
