@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-import aiohttp
 import click
 
+from allsource.cli.admin import UNREACHABLE, AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import CutSearch, find_cut
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, note
 from allsource.cli.targets import Target, target_options
-from allsource.cluster.sockets.http import why_no_response
 
+_PATH = "/v1/checkpoints"
 COPY_TIMEOUT_S = 600.0
 """A node first flushes its memory, which takes a while on a slow disk."""
 
@@ -99,13 +99,13 @@ class _Request(NamedTuple):
     def makes(self) -> bool:
         return self.name is not None and not self.remove
 
-    def ask(self, http: aiohttp.ClientSession, url: str) -> Any:
+    async def send(self, admin: AdminClient, address: str) -> dict[str, Any]:
         if self.name is None:
-            return http.get(url)
+            return await admin.request_json("GET", address, _PATH)
         if self.remove:
-            return http.delete(f"{url}/{quote(self.name, safe='')}")
+            return await admin.request_json("DELETE", address, f"{_PATH}/{quote(self.name, safe='')}")
         body = {"name": self.name} if self.cut is None else {"name": self.name, "cut": self.cut}
-        return http.post(url, json=body, timeout=aiohttp.ClientTimeout(total=COPY_TIMEOUT_S))
+        return await admin.request_json("POST", address, _PATH, body, COPY_TIMEOUT_S)
 
 
 _LIST = _Request(None, remove=False)
@@ -120,40 +120,36 @@ async def _ask(
     if unknown := sorted(set(wanted) - {node.id for node in nodes}):
         known = ", ".join(node.id for node in nodes)
         raise click.UsageError(f"the cluster has no node {unknown[0]!r}; it has {known}")
-    timeout = aiohttp.ClientTimeout(total=target.timeout_s)
-    async with target.web.session(timeout, status.founding_id) as http:
+    async with AdminClient(target.web, target.timeout_s, status.founding_id) as admin:
         cut = None
         if request.makes:
-            urls = {node.id: target.web.url(node.http_address, "/v1/cut") for node in nodes}
-            cut = await find_cut(http, urls, len(status.partitions), target.timeout_s)
+            addresses = {node.id: node.http_address for node in nodes}
+            cut = await find_cut(admin, addresses, "/v1/cut", len(status.partitions), target.timeout_s)
         answers = []
         for node in nodes:  # one at a time: each node stalls briefly at the end of its copy
             if not wanted or node.id in wanted:
                 own = (
                     request if cut is None or node.id in cut.outdated else request._replace(cut=cut.indexes)
                 )
-                url = target.web.url(node.http_address, "/v1/checkpoints")
-                answers.append(await _ask_one(http, node.id, url, own))
+                answers.append(await _ask_one(admin, node.id, node.http_address, own))
         return answers, cut
 
 
-async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, request: _Request) -> _Response:
+async def _ask_one(admin: AdminClient, node: str, address: str, request: _Request) -> _Response:
     if request.makes:  # probe first, so that a hung node does not delay the others
-        probe = await _ask_one(http, node, url, _LIST)
+        probe = await _ask_one(admin, node, address, _LIST)
         if not probe.ok:
             return probe
     try:
-        async with request.ask(http, url) as response:
-            return _Response(node, response.ok, await response.json())
-    except aiohttp.ClientConnectorError as error:
-        message = f"cannot be reached at {url}: {why_no_response(error)}; nothing was changed on this node"
-        return _Response(node, False, {"error": "unreachable", "message": message})
-    except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        reason = why_no_response(error)
-        means = (
+        return _Response(node, True, await request.send(admin, address))
+    except AdminError as error:
+        if error.status:
+            return _Response(node, False, dict(error.details))
+        outcome = (
             "nothing was changed on this node"
-            if request.name is None
+            if error.code == UNREACHABLE or request.name is None
             else "the request may have succeeded; list the checkpoints to find out"
         )
-        message = f"no response from {url}: {reason}; {means}"
-        return _Response(node, False, {"error": "no_answer", "message": message})
+        what = "cannot be reached at" if error.code == UNREACHABLE else "no response from"
+        message = f"{what} {admin.web.url(address, _PATH)}: {error.reason}; {outcome}"
+        return _Response(node, False, {"error": error.code, "message": message})

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from http import HTTPStatus
+from itertools import starmap
 from typing import NamedTuple
 
-import aiohttp
-
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.numbers import ranges
 from allsource.cli.web import ask_together
 from allsource.node.cut import HOLD_S
@@ -38,28 +39,30 @@ class _Round(NamedTuple):
     indexes: dict[int, int]
     """By partition, for those that a leader has confirmed."""
     answered: dict[str, str]
-    """The URL of each node that answered."""
+    """The address of each node that answered."""
     outdated: frozenset[str]
     leaders: dict[int, str]
 
 
 async def find_cut(
-    http: aiohttp.ClientSession, urls: Mapping[str, str], partitions: int, timeout_s: float
+    admin: AdminClient, addresses: Mapping[str, str], path: str, partitions: int, timeout_s: float
 ) -> CutSearch:
-    """Try to find a cut: `ATTEMPTS_MIN` times, and for `timeout_s` if that is longer. `urls`: each node's
-    `/v1/cut`. The cut contains everything that was acknowledged before this call."""
+    """Try to find a cut: `ATTEMPTS_MIN` times, and for `timeout_s` if that is longer. `addresses` has each
+    node's HTTP address, and `path` is the route for cuts. The cut contains everything that was acknowledged
+    before this call."""
+    read = partial(_read, admin, path, partitions)
     loop = asyncio.get_running_loop()
     end, attempts = loop.time() + timeout_s, 0
     while True:
         # Appends are held only if that can succeed, and never for a node that does not answer.
-        probe = await _read(http, urls, partitions, hold=False, wait_s=end - loop.time())
+        probe = await read(addresses, hold=False, wait_s=end - loop.time())
         if missing := [p for p in range(partitions) if p not in probe.indexes]:
             failure = f"no leader of partition {ranges(missing)} responded"
             if probe.outdated:
                 failure += f" (upgrade {', '.join(sorted(probe.outdated))} first)"
         else:
-            first = await _read(http, probe.answered, partitions, hold=True)
-            second = await _read(http, first.answered, partitions, hold=False)
+            first = await read(probe.answered, hold=True)
+            second = await read(first.answered, hold=False)
             if len(first.indexes) == partitions and first.indexes == second.indexes:
                 leaders = tuple(first.leaders[p] for p in range(partitions))
                 return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated, leaders)
@@ -72,34 +75,30 @@ async def find_cut(
 
 
 async def _read(
-    http: aiohttp.ClientSession,
-    urls: Mapping[str, str],
+    admin: AdminClient,
+    path: str,
     partitions: int,
+    addresses: Mapping[str, str],
     *,
     hold: bool,
     wait_s: float = 0.0,
 ) -> _Round:
     """Ask every node. `wait_s`: the time for a request that may have to open its connection."""
-    timeout = aiohttp.ClientTimeout(total=max(wait_s, _RESPONSE_S))
     indexes: dict[int, int] = {}
     answered, outdated, leaders = {}, set(), {}
 
-    async def ask(node: str, url: str) -> None:
+    async def ask(node: str, address: str) -> None:
         try:
-            async with http.post(url, json={"hold": hold}, timeout=timeout) as response:
-                body = await response.json()
-        except (aiohttp.ClientError, TimeoutError, OSError):
-            return  # its partitions have other leaders, or are reported as missing
-        if response.status == HTTPStatus.NOT_FOUND:
-            outdated.add(node)
-        elif response.ok:
-            answered[node] = url
-            for partition, index in enumerate(body["commit_indexes"]):
-                # After a leader change, two nodes may report it.
-                if index is not None and index >= indexes.get(partition, 0):
-                    indexes[partition], leaders[partition] = index, node
+            body = await admin.request_json("POST", address, path, {"hold": hold}, max(wait_s, _RESPONSE_S))
+        except AdminError as error:  # its partitions have other leaders, or are reported as missing
+            if error.status == HTTPStatus.NOT_FOUND:
+                outdated.add(node)
+            return
+        answered[node] = address
+        for partition, index in enumerate(body["commit_indexes"]):
+            # After a leader change, two nodes may report it.
+            if index is not None and index >= indexes.get(partition, 0):
+                indexes[partition], leaders[partition] = index, node
 
-    await ask_together(
-        [ask(node, url) for node, url in urls.items()], lambda: len(indexes) == partitions, _RESPONSE_S
-    )
+    await ask_together(starmap(ask, addresses.items()), lambda: len(indexes) == partitions, _RESPONSE_S)
     return _Round(indexes, answered, frozenset(outdated), leaders)

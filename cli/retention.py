@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 import aiohttp
 import click
 
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import counted
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import UP
-from allsource.cluster.sockets.http import why_no_response
-from allsource.storage.model.errors import InvalidRequest, NotFound
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
 from allsource.storage.model.retention import (
     RetentionPolicy,
     encode_policies,
@@ -265,24 +265,19 @@ async def _preview(
     method, path, body = "POST", "/v1/retention/resume", b""
     if policies is not None:
         method, path, body = "PUT", "/v1/retention", encode_policies(tuple(policies))
-    headers = {"Content-Type": "application/json"}
     timeout, failures = aiohttp.ClientTimeout(total=PREVIEW_S, connect=target.timeout_s), []
-    async with target.web.session(timeout, status.founding_id) as http:
-        for node in sorted(status.nodes, key=lambda one: one.state != UP):
-            url = target.web.url(node.http_address, f"{path}?dry_run=true")
+    async with AdminClient(target.web, timeout, status.founding_id) as admin:
+        for node in sorted(status.nodes, key=lambda node: node.state != UP):
             try:
-                async with http.request(method, url, data=body, headers=headers) as response:
-                    answer = await response.json()
-            except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
-                failures.append(f"{node.id}: {why_no_response(error)}")
+                preview = await admin.request_json(method, node.http_address, f"{path}?dry_run=true", body)
+            except AdminError as error:
+                if error.code in (AccessDenied.code, UpgradeRequired.code):
+                    raise
+                failures.append(f"{node.id}: {error.reason}")
                 continue
-            match answer:
-                case {"effects": list(), "partitions_examined": int()}:
-                    return dict(answer)
-                case {"error": "access_denied" | "upgrade_required" as code, "message": str(message)}:
-                    raise click.ClickException(f"{message} [{code}]")
-                case {"message": str(message)}:
-                    failures.append(f"{node.id}: {message}")
+            if "effects" in preview:
+                return preview
+            failures.append(f"{node.id}: its response is no preview")
     raise _NoPreview(
         f"no node can show what the change deletes ({'; '.join(failures)}); --yes proceeds without that"
     )

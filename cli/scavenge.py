@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any
 
-import aiohttp
 import click
 
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
-from allsource.cluster.sockets.http import why_no_response
 
+_PATH = "/v1/scavenge"
 POLL_S = 0.1
 PROGRESS_S = 2.0
 START_TIMEOUT_S = 600.0
@@ -79,7 +79,7 @@ class _Node:
     """One node's part in the scavenge."""
 
     id: str
-    url: str
+    address: str
     report: dict[str, Any] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     request: int = 0
@@ -102,34 +102,30 @@ class _Node:
             f"{report['removed_bytes'] / 2**20:,.1f}",
         ]
 
-    async def ask(self, http: aiohttp.ClientSession, *, starts: bool = False) -> str:
+    async def ask(self, admin: AdminClient, *, starts: bool = False) -> str:
         """Fetch the report, or start a scavenge. Returns why that failed, or an empty string."""
-        timeout = aiohttp.ClientTimeout(total=START_TIMEOUT_S)
         try:
-            async with (
-                http.post(self.url, json={}, timeout=timeout) if starts else http.get(self.url) as got
-            ):
-                body = await got.json()
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            return f"it is down or unreachable at {self.url}: {why_no_response(error)}"
-        if got.status == HTTPStatus.NOT_FOUND:
-            return "its release cannot scavenge; upgrade it"
-        if not got.ok:
-            return f"{body['message']} [{body['error']}]"
-        self.report = body
-        if starts:
-            self.request = body["requested"]
+            if starts:
+                self.report = await admin.request_json("POST", self.address, _PATH, {}, START_TIMEOUT_S)
+                self.request = self.report["requested"]
+            else:
+                self.report = await admin.request_json("GET", self.address, _PATH)
+        except AdminError as error:
+            if not error.status:
+                return f"it is down or unreachable at {self.address}: {error.reason}"
+            is_outdated = error.status == HTTPStatus.NOT_FOUND
+            return "its release cannot scavenge; upgrade it" if is_outdated else error.message
         return ""
 
-    async def begin(self, http: aiohttp.ClientSession, *, starts: bool) -> None:
-        if not self.problems and (failure := await self.ask(http, starts=starts)):
+    async def begin(self, admin: AdminClient, *, starts: bool) -> None:
+        if not self.problems and (failure := await self.ask(admin, starts=starts)):
             self.problems = [failure]
 
-    async def follow(self, http: aiohttp.ClientSession) -> None:
+    async def follow(self, admin: AdminClient) -> None:
         heard_at = time.monotonic()
         while not self.is_finished:
             await asyncio.sleep(POLL_S)
-            failure = await self.ask(http, starts=self.report["requested"] < self.request)  # it restarted
+            failure = await self.ask(admin, starts=self.report["requested"] < self.request)  # it restarted
             if not failure:
                 heard_at = time.monotonic()
             elif time.monotonic() - heard_at > SILENCE_S:
@@ -156,16 +152,14 @@ async def _run(target: Target, *, starts: bool, waits: bool) -> list[_Node]:
 
 
 async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, waits: bool) -> list[_Node]:
-    nodes = [_Node(node.id, target.web.url(node.http_address, "/v1/scavenge")) for node in status.nodes]
-    async with target.web.session(
-        aiohttp.ClientTimeout(total=target.timeout_s), status.founding_id
-    ) as http:
+    nodes = [_Node(node.id, node.http_address) for node in status.nodes]
+    async with AdminClient(target.web, target.timeout_s, status.founding_id) as admin:
         # The probe keeps a hung node from delaying the others. Each leader applies the retention policies
         # at the first request, so only the second one covers the truncations of all leaders.
         for is_request in (False, *[True] * (starts + waits)):
-            await asyncio.gather(*(node.begin(http, starts=is_request) for node in nodes))
+            await asyncio.gather(*(node.begin(admin, starts=is_request) for node in nodes))
         if waits:
-            following = asyncio.gather(*(node.follow(http) for node in nodes))
+            following = asyncio.gather(*(node.follow(admin) for node in nodes))
             shown = ""
             while not (await asyncio.wait([following], timeout=PROGRESS_S))[0]:
                 if (line := _progress(nodes)) != shown:

@@ -13,7 +13,6 @@ from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
 from allsource.cli.trust import trust_of
 from allsource.cluster.protocol.access_token import read_access_token
-from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.cluster.sockets.http import connector
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
@@ -43,14 +42,11 @@ class Web(NamedTuple):
         """The URL of `path` on the HTTP listener at `host:port`."""
         return f"{'http' if self.tls is None else 'https'}://{address}{path}"
 
-    def session(
-        self, timeout: aiohttp.ClientTimeout = NO_TIMEOUT, founding_id: str = ""
-    ) -> aiohttp.ClientSession:
-        """A new session. If `founding_id` is given, nodes with another one reject its requests."""
-        bearer = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+    def session(self, timeout: aiohttp.ClientTimeout = NO_TIMEOUT) -> aiohttp.ClientSession:
+        """A new session. Commands use it through `admin.AdminClient`."""
         return aiohttp.ClientSession(
             connector=connector(lambda: self.tls),
-            headers={**bearer, **only_for(founding_id)},
+            headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
             middlewares=(self._sign,) if self.secret else (),
             timeout=timeout,
         )
@@ -73,12 +69,6 @@ _REDIRECTS = (301, 302, 303, 307, 308)
 
 PLAIN = Web()
 """No TLS and no credentials."""
-
-
-def only_for(founding_id: str) -> dict[str, str]:
-    """Request headers that make nodes with another founding id reject the request; none if the id is
-    empty."""
-    return {FOUNDING_HEADER: founding_id} if founding_id else {}
 
 
 async def ask_together(

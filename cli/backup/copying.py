@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack, suppress
 from http import HTTPStatus
 from typing import NamedTuple
 
 import aiohttp
-import click
 import msgspec
 
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.backup.archive import Archive, id_after
 from allsource.cli.backup.manifest import (
     BACKUPS,
@@ -33,7 +33,6 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
 from allsource.cli.output import note
 from allsource.cli.targets import Target
-from allsource.cluster.sockets.http import why_no_response
 from allsource.node.http.backups import LogPage
 from allsource.storage.model.entry import GAP, Entry, decode_entry, make_gap
 from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
@@ -48,7 +47,6 @@ STALLED_ROUNDS_MAX = 6
 """The command gives up after this many consecutive rounds that fail and copy nothing."""
 ROUNDS_MAX = 100
 PAUSE_S = 0.5
-_NO_RESPONSE = (aiohttp.ClientError, TimeoutError, OSError)
 _TAKE_FULL = "take a backup with --full"
 
 
@@ -96,8 +94,8 @@ async def _connect(target: Target, stack: AsyncExitStack) -> tuple[_Nodes, Manif
         described = await client.cluster()
     status = ClusterStatus.read(described)
     timeout = aiohttp.ClientTimeout(connect=target.timeout_s, sock_read=target.timeout_s)
-    http = await stack.enter_async_context(target.web.session(timeout, status.founding_id))
-    nodes = _Nodes(http, target, status)
+    admin = await stack.enter_async_context(AdminClient(target.web, timeout, status.founding_id))
+    nodes = _Nodes(admin, target, status)
     await nodes.check_access()
     logs: list[list[Segment]] = [[] for _ in status.partitions]
     return nodes, Manifest("", status.cluster, described["cluster_id"], status.founding_id, "", "", logs)
@@ -171,14 +169,14 @@ def _another_cluster(archive: Archive, other: Manifest) -> InvalidRequest:
 class _Nodes:
     """The backup routes of a cluster's nodes."""
 
-    def __init__(self, http: aiohttp.ClientSession, target: Target, status: ClusterStatus) -> None:
-        self._http = http
+    def __init__(self, admin: AdminClient, target: Target, status: ClusterStatus) -> None:
+        self._admin = admin
         self._target = target
         self._partitions = len(status.partitions)
         self._learn(status)
 
     def _learn(self, status: ClusterStatus) -> None:
-        self._urls = {one.id: self._target.web.url(one.http_address, "/v1/backup") for one in status.nodes}
+        self._addresses = {node.id: node.http_address for node in status.nodes}
 
     async def refresh(self) -> None:
         """Learn of the nodes that have joined or moved."""
@@ -189,7 +187,7 @@ class _Nodes:
     async def check_access(self) -> None:
         """Raise unless a node accepts the credentials."""
         failures = []
-        for node in self._urls:
+        for node in self._addresses:
             try:
                 await self._ask(node, "/cut", {"hold": False})
                 return
@@ -199,11 +197,11 @@ class _Nodes:
 
     async def cut(self) -> list[tuple[int, str]]:
         """For each partition, its index in a consistent cut and its leader. Raises `_NodeFailed`."""
-        urls = {node: f"{url}/cut" for node, url in self._urls.items()}
-        found = await find_cut(self._http, urls, self._partitions, self._target.timeout_s)
-        if found.indexes is None:
-            raise _NodeFailed(f"no consistent cut: {found.failure}")
-        return list(zip(found.indexes, found.leaders, strict=True))
+        timeout_s = self._target.timeout_s
+        cut = await find_cut(self._admin, self._addresses, "/v1/backup/cut", self._partitions, timeout_s)
+        if cut.indexes is None:
+            raise _NodeFailed(f"no consistent cut: {cut.failure}")
+        return list(zip(cut.indexes, cut.leaders, strict=True))
 
     async def page(self, node: str, partition: int, first: int, last: int) -> tuple[LogPage, list[Entry]]:
         """A page and its verified entries. Raises `_NodeFailed`."""
@@ -216,23 +214,19 @@ class _Nodes:
 
     async def report(self, age_s: float) -> None:
         """Tell the nodes that a backup is complete, for their metric. It is complete even if that fails."""
-        asked = [self._ask(node, "/done", {"age_s": age_s}) for node in self._urls]
+        asked = [self._ask(node, "/done", {"age_s": age_s}) for node in self._addresses]
         await asyncio.gather(*asked, return_exceptions=True)
 
-    async def _ask(self, node: str, path: str, body: object = None) -> bytes:
+    async def _ask(self, node: str, path: str, body: Mapping[str, object] | None = None) -> bytes:
         method = "GET" if body is None else "POST"
         try:
-            async with self._http.request(method, self._urls[node] + path, json=body) as response:
-                if response.ok:
-                    return await response.read()
-                error = await response.json()
-        except _NO_RESPONSE as failure:
-            raise _NodeFailed(f"{node}: {why_no_response(failure)}") from None
-        if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            raise click.ClickException(f"{error['message']} [{error['error']}]")
-        if response.status == HTTPStatus.NOT_FOUND:
-            raise _NodeFailed(f"{node} runs a release without backups; upgrade it")
-        raise _NodeFailed(f"{node}: {error['message']}")
+            return await self._admin.request(method, self._addresses[node], f"/v1/backup{path}", body)
+        except AdminError as error:
+            if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+                raise
+            if error.status == HTTPStatus.NOT_FOUND:
+                raise _NodeFailed(f"{node} runs a release without backups; upgrade it") from None
+            raise _NodeFailed(f"{node}: {error.reason}") from None
 
 
 class _Copy:

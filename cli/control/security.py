@@ -9,12 +9,10 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import aiohttp
-
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import NodeStatus
 from allsource.cli.output import echo_table, say
 from allsource.cli.web import Web
-from allsource.cluster.sockets.http import why_no_response
 
 RECENT_S = 60
 """A caller that was seen this recently counts as still present."""
@@ -41,21 +39,18 @@ class NodeSecurity(NamedTuple):
 async def ask_members(web: Web, members: Sequence[NodeStatus], timeout_s: float) -> list[NodeSecurity]:
     """Ask every member for its modes and its insecure calls."""
 
-    async def ask(http: aiohttp.ClientSession, member: NodeStatus) -> NodeSecurity:
+    async def ask(member: NodeStatus) -> NodeSecurity:
         try:
-            async with http.get(web.url(member.http_address, "/v1/cluster")) as response:
-                return _read(member.id, await response.json())
-        except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
-            return NodeSecurity(member.id, error=why_no_response(error))
+            return _read(member.id, await admin.request_json("GET", member.http_address, "/v1/cluster"))
+        except AdminError as error:
+            return NodeSecurity(member.id, error=error.reason)
 
-    async with web.session(aiohttp.ClientTimeout(total=timeout_s)) as http:
-        return await asyncio.gather(*[ask(http, member) for member in members])
+    async with AdminClient(web, timeout_s) as admin:
+        return await asyncio.gather(*map(ask, members))
 
 
 def _read(node: str, view: object) -> NodeSecurity:
     match view:
-        case {"error": str(), "message": str(message)}:
-            return NodeSecurity(node, error=message)
         case {"node": str(other)} if other != node:
             return NodeSecurity(node, error=f"{other} responds at its address")
         case {"tls_mode": str(tls), "auth_mode": str(auth), "insecure_calls": list(calls)}:

@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-import aiohttp
-
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus, NodeStatus, founding_conflict, together
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.overview import ChildState, NodeSample
@@ -28,15 +27,14 @@ from allsource.storage.model.errors import AllsourceError
 
 _UNTIL_READY_S = 0.1
 _AFTERWARDS_S = 0.5
-_TIMEOUT = aiohttp.ClientTimeout(total=2)
+_TIMEOUT_S = 2.0
 
 
 class _Session:
-    """An HTTP session that uses TLS whenever a command with the current config file would."""
+    """An HTTP client that uses TLS whenever a command with the current config file would."""
 
     def __init__(self, web: Web, config: Path | None) -> None:
-        self.web = web
-        self.http = web.session(_TIMEOUT)
+        self.admin = AdminClient(web, _TIMEOUT_S)
         self._config = config
         self._text = b""
 
@@ -46,12 +44,12 @@ class _Session:
             return
         with suppress(OSError, ConfigFault, AllsourceError):
             if (text := self._config.read_bytes()) != self._text:
-                self.web = self.web._replace(tls=trust_of(load_unfinished(self._config)))
-                old, self.http, self._text = self.http, self.web.session(_TIMEOUT), text
-                await old.close()
+                web = self.admin.web._replace(tls=trust_of(load_unfinished(self._config)))
+                old, self.admin, self._text = self.admin, AdminClient(web, _TIMEOUT_S), text
+                await old.aclose()
 
     async def aclose(self) -> None:
-        await self.http.close()
+        await self.admin.aclose()
 
 
 async def watch(children: Sequence[Child], display: Display, web: Web, config: Path) -> None:
@@ -104,12 +102,11 @@ class Unlaunched:
         return self._known
 
     async def _sample(self, member: NodeStatus, session: _Session) -> NodeSample:
-        url = session.web.url(member.http_address)
-        ready, status = await _ask(member.id, url, session.http)
+        ready, status = await _ask(member.id, member.http_address, session.admin)
         return NodeSample(
             member.id,
             member.address,
-            url,
+            session.admin.web.url(member.http_address),
             ChildState.UNLAUNCHED,
             pid=None if status is None else status.pid,
             by_hand=True,
@@ -128,8 +125,9 @@ def _members(children: Sequence[Child]) -> list[str]:
 async def _poll(child: Child, session: _Session) -> None:
     """Poll the node at a child's address and record the result."""
     starts = child.starts
-    child.http_url = session.web.url(child.http_url.partition("://")[2])
-    ready, status = await _ask(child.id, child.http_url, session.http)
+    address = child.http_url.partition("://")[2]
+    child.http_url = session.admin.web.url(address)
+    ready, status = await _ask(child.id, address, session.admin)
     if child.starts != starts or not starts:
         return  # the response may come from before a restart
     if status is not None and status.pid == child.node.pid and not child.is_up:
@@ -137,15 +135,17 @@ async def _poll(child: Child, session: _Session) -> None:
     child.seen(is_ready=ready, status=status)
 
 
-async def _ask(node_id: str, url: str, http: aiohttp.ClientSession) -> tuple[bool, ClusterStatus | None]:
+async def _ask(node_id: str, address: str, admin: AdminClient) -> tuple[bool, ClusterStatus | None]:
     """Return the readiness and status of the node at the address, if it is the expected node."""
     try:
-        async with http.get(f"{url}/health/ready") as response:
-            ready = response.status == 200
-        async with http.get(f"{url}/v1/cluster") as response:
-            status = ClusterStatus.read(await response.json()) if response.status == 200 else None
-    except (aiohttp.ClientError, TimeoutError, OSError, ValueError, KeyError, TypeError):
-        return False, None  # the last three: not a node of ours
-    if status is None or status.node != node_id:
+        await admin.request("GET", address, "/health/ready")
+        ready = True
+    except AdminError as error:
+        if not error.status:
+            return False, None
+        ready = False
+    try:
+        status = ClusterStatus.read(await admin.request_json("GET", address, "/v1/cluster"))
+    except (AdminError, ValueError, KeyError, TypeError):  # the last three: not a node of ours
         return False, None
-    return ready, status
+    return (ready, status) if status.node == node_id else (False, None)

@@ -5,18 +5,17 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from http import HTTPStatus
-from types import TracebackType
 from typing import Any
 
 import aiohttp
 import click
 
+from allsource.cli.admin import NO_ANSWER, UNREACHABLE, AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus, founding_conflict
 from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
-from allsource.cli.web import ask_together, only_for, web_of
+from allsource.cli.web import ask_together, web_of
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.sockets.http import why_no_response
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.storage.model.errors import Corrupt, MapChanged
@@ -53,13 +52,11 @@ class ClusterApi:
         """Whether no node responded to the latest query, not even with an error."""
 
     async def __aenter__(self) -> ClusterApi:
-        self._http = self._web.session()
+        self._admin = AdminClient(self._web, FIRST_RESPONSE_S)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self._http.close()
+    async def __aexit__(self, *_: object) -> None:
+        await self._admin.aclose()
 
     async def map(self) -> ClusterMap:
         """The newest cluster map that any node knows. Raises `ClickException` if it belongs to another
@@ -98,32 +95,28 @@ class ClusterApi:
     async def change(self, name: str, request: Mapping[str, Any]) -> ClusterMap:
         """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected,
         which may be `OutdatedPlan`."""
-        path, body = f"/v1/cluster/{name}", json.dumps(request).encode()
-        headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
+        self._admin.founding_id = self.founding_id
         timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S + CHANGE_TIMEOUT_S, connect=FIRST_RESPONSE_S)
-        refusal = ""
+        rejection = None
         for address in sorted(self._addresses.values(), key=self._failures.__contains__):
-            url = self._web.url(address, path)
             try:
-                async with self._http.post(url, data=body, headers=headers, timeout=timeout) as response:
-                    content = await response.read()
-            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-                self._failures[address] = why_no_response(error)  # nothing was sent
-                continue
-            except (aiohttp.ClientError, TimeoutError) as error:
-                reason = str(error) or type(error).__name__
-                raise click.ClickException(
-                    f"no response from {address} ({reason}); the change may have been applied. Check with"
-                    " `allsource cluster status`. It is safe to repeat the command"
-                ) from None
-            if response.ok:
-                return ClusterMap.decode(content)
-            refusal = _refusal(content, response.status)
-            if refusal.endswith(f"[{MapChanged.code}]"):
-                raise OutdatedPlan(refusal)
-            if response.status != 503:  # after a 503, another node may succeed
-                break
-        raise click.ClickException(refusal or self._no_response())
+                body = await self._admin.request("POST", address, f"/v1/cluster/{name}", request, timeout)
+                return ClusterMap.decode(body)
+            except AdminError as error:
+                if error.code == UNREACHABLE:
+                    self._failures[address] = error.reason
+                elif error.code == NO_ANSWER:
+                    raise click.ClickException(
+                        f"no response from {address} ({error.reason}); the change may have been applied."
+                        " Check with `allsource cluster status`. It is safe to repeat the command"
+                    ) from None
+                elif error.code == MapChanged.code:
+                    raise OutdatedPlan(error.message) from None
+                elif error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # another node may succeed
+                    rejection = error
+                else:
+                    raise
+        raise rejection or click.ClickException(self._no_response())
 
     def _no_response(self) -> str:
         tried = (f"{one} ({self._failures.get(one, 'not a node')})" for one in self._addresses.values())
@@ -131,28 +124,22 @@ class ClusterApi:
 
     async def _ask_all(self, path: str) -> list[bytes]:
         """The response bodies of all nodes that respond successfully."""
-        headers = {} if path == _VIEW else only_for(self.founding_id)  # a view says its founding id
-        timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S)
+        self._admin.founding_id = "" if path == _VIEW else self.founding_id  # a view says its founding id
         addresses = list(self._addresses.values())
         bodies: dict[str, bytes] = {}
         self._failures, self._is_silent = dict.fromkeys(addresses, "no response in time"), True
 
         async def ask(address: str) -> None:
-            url = self._web.url(address, path)
             try:
-                async with self._http.get(url, headers=headers, timeout=timeout) as response:
-                    content = await response.read()
-            except (aiohttp.ClientError, OSError) as error:
-                self._failures[address] = why_no_response(error)
-                return
-            self._is_silent = False
-            if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
-                raise click.ClickException(_refusal(content, response.status))
-            if response.ok:
-                bodies[address] = content
-                self._failures.pop(address, None)
+                bodies[address] = await self._admin.request("GET", address, path)
+            except AdminError as error:
+                if error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
+                    raise
+                self._failures[address] = error.message
+                self._is_silent &= not error.status
             else:
-                self._failures[address] = _refusal(content, response.status)
+                self._failures.pop(address, None)
+                self._is_silent = False
 
         await ask_together(map(ask, addresses), lambda: bool(bodies), OTHERS_S)
         return [bodies[address] for address in addresses if address in bodies]
@@ -170,11 +157,3 @@ def _check_same(now: ClusterMap, settings: Settings) -> None:
             f"the cluster has {now.partitions} partitions, not {settings.partitions}; the number cannot"
             " change"
         )
-
-
-def _refusal(content: bytes, status: int) -> str:
-    try:
-        body = json.loads(content)
-        return f"{body['message']} [{body['error']}]"
-    except (ValueError, KeyError, TypeError):
-        return f"the node responded with HTTP status {status}"

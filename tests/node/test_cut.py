@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 from itertools import count
 from uuid import uuid5
 
-import aiohttp
 import pytest
 import structlog
 
 from allsource.cli import cut as search
+from allsource.cli.admin import AdminError
 from allsource.cli.control.cluster import write_config
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
@@ -113,28 +113,22 @@ async def test_an_invalid_cut_makes_no_checkpoint(one, given):
 
 
 class Scripted:
-    """A fake HTTP session: each node responds with its next scripted reading, or with an HTTP status."""
+    """A fake `AdminClient`: each node responds with its next scripted reading, or with an HTTP status."""
 
     def __init__(self, **readings):
         self.readings = readings
         self.holds = 0
 
-    @asynccontextmanager
-    async def post(self, url, json, timeout):  # noqa: ASYNC109
-        self.holds += json["hold"]
-        left = self.readings[url]
-        self.reading = left.pop(0) if len(left) > 1 else left[0]
-        if self.reading is None:
-            raise aiohttp.ClientConnectionError
-        self.status = self.reading if isinstance(self.reading, int) else 200
-        self.ok = self.status == 200
-        yield self
-
-    async def json(self):
-        return {"commit_indexes": self.reading}
+    async def request_json(self, method, address, path, body, timeout_s):
+        self.holds += body["hold"]
+        left = self.readings[address]
+        reading = left.pop(0) if len(left) > 1 else left[0]
+        if not isinstance(reading, list):
+            raise AdminError("scripted", "it fails", reading or 0)
+        return {"commit_indexes": reading}
 
     async def find(self):
-        return await search.find_cut(self, {node: node for node in self.readings}, 2, 0)
+        return await search.find_cut(self, {node: node for node in self.readings}, "/v1/cut", 2, 0)
 
 
 @pytest.fixture
