@@ -13,6 +13,7 @@ from typing import Any
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
+    ChunkSlice,
     ClusterView,
     DescribeCluster,
     ListStreams,
@@ -25,7 +26,6 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Request,
     Result,
-    Run,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -48,7 +48,7 @@ class ToyStore:
 
     def __init__(self, partitions: int = 32) -> None:
         self.partitions = partitions
-        self.runs: dict[int, list[Run]] = {p: [] for p in range(partitions + 1)}
+        self.slices: dict[int, list[ChunkSlice]] = {p: [] for p in range(partitions + 1)}
         self.logs = [PureLog(p) for p in range(partitions + 1)]  # the last one is the control partition
         self.view: dict[str, Any] = {"nodes": [], "partitions": []}
 
@@ -74,7 +74,7 @@ class ToyStore:
 
     def append(self, request: AppendRequest) -> AppendResult:
         partition = partition_of_append(request, self.partitions)
-        log, runs = self.logs[partition], self.runs[partition]
+        log, runs = self.logs[partition], self.slices[partition]
         result = log.append(request)
         if not result.duplicate:
             entry, time_us = log.entries[-1], START_US + len(log.entries) - 1
@@ -85,21 +85,23 @@ class ToyStore:
                     placed.part.first_tag_number,
                 )
                 for chunk in entry.chunks(placed):
-                    run = Run(placed.part.stream, version, position, number, time_us, 0, chunk.count, chunk)
+                    run = ChunkSlice(
+                        placed.part.stream, version, position, number, time_us, 0, chunk.count, chunk
+                    )
                     runs.append(run)
                     version, position = version + chunk.count, position + chunk.count
                     number = number and number + chunk.count
         return result
 
     def event_count(self) -> int:
-        return sum(run.take for runs in self.runs.values() for run in runs)
+        return sum(run.take for runs in self.slices.values() for run in runs)
 
     def last_position(self, partition: int) -> int:
-        log = self.runs[partition]
+        log = self.slices[partition]
         return log[-1].first_position + log[-1].take - 1 if log else 0
 
-    def of_stream(self, stream: str) -> list[Run]:
-        return [r for r in self.runs[partition_of(stream, self.partitions)] if r.stream == stream]
+    def of_stream(self, stream: str) -> list[ChunkSlice]:
+        return [r for r in self.slices[partition_of(stream, self.partitions)] if r.stream == stream]
 
     def version(self, stream: str) -> int:
         runs = self.of_stream(stream)
@@ -121,14 +123,16 @@ class ToyStore:
             runs[-1].timestamp_us,
             next_from,
             request.forward,
-            tuple(_single(runs, version, Run._fields.index("first_version")) for version in versions),
+            tuple(
+                _single(runs, version, ChunkSlice._fields.index("first_version")) for version in versions
+            ),
         )
 
     def read_tag(self, request: ReadTag) -> TagPage:
         """Its runs hold events of other types too, as a real node's may."""
         partition = partition_of_tag(request.tag, self.partitions)
         parse_token(request.token, partition)
-        runs = [run for run in self.runs[partition] if tag_of(run.stream) == request.tag]
+        runs = [run for run in self.slices[partition] if tag_of(run.stream) == request.tag]
         last = runs[-1].first_tag_number + runs[-1].take - 1 if runs else 0
         numbers, next_from = _page(last, request.from_number, request.limit, request.forward)
         return TagPage(
@@ -137,7 +141,9 @@ class ToyStore:
             last,
             next_from,
             request.forward,
-            tuple(_single(runs, number, Run._fields.index("first_tag_number")) for number in numbers),
+            tuple(
+                _single(runs, number, ChunkSlice._fields.index("first_tag_number")) for number in numbers
+            ),
         )
 
     def read_mark(self, request: ReadMark) -> MarkState:
@@ -148,7 +154,7 @@ class ToyStore:
 
     def list_streams(self, request: ListStreams) -> StreamsPage:
         """Two at a time, so that a list takes several pages."""
-        names = sorted({run.stream for run in self.runs[request.partition]}, key=str.encode)
+        names = sorted({run.stream for run in self.slices[request.partition]}, key=str.encode)
         names = [name for name in names if name.encode() > request.after.encode()]
         names = [name for name in names if name.startswith(request.prefix)]
         shown = names[: min(2, request.limit)]
@@ -174,9 +180,9 @@ class ToyStore:
     def read_partition(self, request: ReadPartition) -> PartitionPage:
         """Its runs hold events of other types too, as a real node's may."""
         last = self.last_position(request.partition)
-        runs, forward = self.runs[request.partition], request.forward
+        runs, forward = self.slices[request.partition], request.forward
         start, left = request.from_position or (1 if forward else last), request.limit
-        found: list[Run] = []
+        found: list[ChunkSlice] = []
         for run in runs if forward else reversed(runs):
             low, high = max(0, start - run.first_position), run.take
             high = min(high, low + left)
@@ -204,7 +210,7 @@ def _page(newest: int, wanted: int, limit: int, forward: bool) -> tuple[list[int
     return numbers, rest if 1 <= rest <= newest else 0
 
 
-def _single(runs: list[Run], number: int, field: int) -> Run:
+def _single(runs: list[ChunkSlice], number: int, field: int) -> ChunkSlice:
     """One event as a run of its own, its neighbours in the chunk skipped; `field` counts its events."""
     run = next(r for r in runs if r[field] <= number < r[field] + r.take)  # type: ignore[operator]
     return run._replace(skip=number - run[field], take=1)  # type: ignore[operator]

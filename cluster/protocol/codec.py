@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     AppendResult,
+    ChunkSlice,
     ClusterView,
     DescribeCluster,
     GroupHeartbeat,
@@ -45,7 +46,6 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Request,
     Result,
-    Run,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -130,8 +130,8 @@ STREAM_INFO = Shape(
     {"stream": STR, "partition": UINT, "current_version": UINT, "created_us": UINT, "updated_us": UINT},
 )
 RUN = Shape(
-    "a run",
-    Run,
+    "a slice",
+    ChunkSlice,
     {
         "stream": STR,
         "first_version": UINT,
@@ -143,7 +143,7 @@ RUN = Shape(
         "chunk": nested(CHUNK),
     },
 )
-RUNS = array(RUN, called="run")
+RUNS = array(RUN, called="slice")
 TYPES = array(STR, most=TYPES_MAX)
 
 REQUESTS = (
@@ -294,7 +294,7 @@ RESULTS = (
             "updated_us": UINT,
             "next_from": UINT,
             "forward": BOOL,
-            "runs": array(RUN, called="run", listed="getattr(value.runs, 'packed', value.runs)"),
+            "slices": array(RUN, called="slice", listed="getattr(value.slices, 'packed', value.slices)"),
         },
     ),
     _result(
@@ -306,7 +306,7 @@ RESULTS = (
             "last_position": UINT,
             "next_from": UINT,
             "forward": BOOL,
-            "runs": RUNS,
+            "slices": RUNS,
         },
     ),
     _result(Op.DESCRIBE_CLUSTER, "the cluster", ClusterView, {"value": MAP}),
@@ -321,7 +321,7 @@ RESULTS = (
             "last_number": UINT,
             "next_from": UINT,
             "forward": BOOL,
-            "runs": RUNS,
+            "slices": RUNS,
         },
     ),
     _result(

@@ -23,9 +23,9 @@ from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     AppendResult,
+    ChunkSlice,
     PartitionPage,
     ReadStream,
-    Run,
     StreamPage,
 )
 from allsource.cluster.protocol.shapes import PARTITION_MAX
@@ -53,7 +53,7 @@ def _batch(kind: Kind, *elements: Any) -> Callable[[bytes | memoryview], Any]:
     return msgspec.msgpack.Decoder(_array_of(_exactly(kind), items)).decode
 
 
-_Runs = Annotated[tuple[Run, ...], msgspec.Meta(max_length=LARGE_VALUES_MAX)]
+_Slices = Annotated[tuple[ChunkSlice, ...], msgspec.Meta(max_length=LARGE_VALUES_MAX)]
 
 _TimeoutMs = Annotated[int, msgspec.Meta(ge=0, le=TIMEOUT_MS_MAX)]
 _Types = Annotated[tuple[str, ...], msgspec.Meta(max_length=TYPES_MAX)]
@@ -91,11 +91,11 @@ _ANSWERS: dict[int, tuple[type[Any], Callable[[bytes | memoryview], Any]]] = {
     ),
     _FIXARRAY + 10: (
         StreamPage,
-        _answers(Op.READ_STREAM, str, Natural, Natural, Natural, Natural, Natural, bool, _Runs),
+        _answers(Op.READ_STREAM, str, Natural, Natural, Natural, Natural, Natural, bool, _Slices),
     ),
     _FIXARRAY + 7: (
         PartitionPage,
-        _answers(Op.READ_PARTITION, Natural, Natural, Natural, bool, _Runs),
+        _answers(Op.READ_PARTITION, Natural, Natural, Natural, bool, _Slices),
     ),
 }
 

@@ -21,18 +21,21 @@ from allsource.storage.model.append import AppendRequest as AppendRequest
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.pages import WITH_NOTICES as WITH_NOTICES
+from allsource.storage.model.pages import ChunkSlice as ChunkSlice
 from allsource.storage.model.pages import PageRead as PageRead
 from allsource.storage.model.pages import PartitionPage as PartitionPage
 from allsource.storage.model.pages import ReadPartition as ReadPartition
 from allsource.storage.model.pages import ReadStream as ReadStream
 from allsource.storage.model.pages import ReadTag as ReadTag
-from allsource.storage.model.pages import Run as Run
 from allsource.storage.model.pages import StreamPage as StreamPage
 from allsource.storage.model.pages import TagPage as TagPage
 from allsource.storage.model.pages import deletion_summary as deletion_summary
 from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
+
+Run = ChunkSlice
+"""The released name."""
 
 TYPES_MAX = 256
 """Event types that one read may name in `types`, and in `not_types`."""

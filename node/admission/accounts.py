@@ -106,10 +106,10 @@ class Accounts:
             return reply
 
         def charged(outcome: Result | AllsourceError) -> None:
-            if isinstance(outcome, StreamPage | PartitionPage | TagPage) and outcome.runs:
+            if isinstance(outcome, StreamPage | PartitionPage | TagPage) and outcome.slices:
                 account.charge(
-                    sum([run.take for run in outcome.runs]),
-                    sum([len(run.chunk.data) for run in outcome.runs]),
+                    sum([piece.take for piece in outcome.slices]),
+                    sum([len(piece.chunk.data) for piece in outcome.slices]),
                     self._now_us(),
                 )
             reply(outcome)

@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any
 
 from allsource.cluster.protocol.requests import (
+    ChunkSlice,
     ClusterView,
     DescribeCluster,
     ListStreams,
@@ -23,7 +24,6 @@ from allsource.cluster.protocol.requests import (
     ReadStream,
     Request,
     Result,
-    Run,
     StreamPage,
     StreamsPage,
 )
@@ -72,9 +72,9 @@ _REDACTED = (ReadPartition, ListStreams, DescribeCluster)
 def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     """The response without its privileged parts."""
     if isinstance(outcome, PartitionPage):
-        runs = outcome.runs
-        if any(map(_is_hidden, runs)):
-            return outcome._replace(runs=tuple(map(_blank, runs)))
+        slices = outcome.slices
+        if any(map(_is_hidden, slices)):
+            return outcome._replace(slices=tuple(map(_blank, slices)))
     elif isinstance(outcome, StreamsPage):
         shown = tuple(info for info in outcome.streams if info.stream[:1] != OWN)
         next_after = _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == OWN else outcome.next_after
@@ -88,8 +88,12 @@ def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Resul
     """A page of a deletion stream without the records of streams that the user may not read."""
     if not isinstance(outcome, StreamPage):
         return outcome
-    runs = [run for run in outcome.runs if run.take and _may_read(rights, record_in(run.chunk)[0].stream)]
-    return outcome._replace(runs=tuple(runs))
+    slices = [
+        piece
+        for piece in outcome.slices
+        if piece.take and _may_read(rights, record_in(piece.chunk)[0].stream)
+    ]
+    return outcome._replace(slices=tuple(slices))
 
 
 def _may_read(rights: Rights, stream: str) -> bool:
@@ -99,14 +103,14 @@ def _may_read(rights: Rights, stream: str) -> bool:
     return rights.read_streams.covers(stream) or (tag != "" and rights.read_tags.covers(tag))
 
 
-def _is_hidden(run: Run) -> bool:
-    return run.stream[:1] == OWN and not run.stream.startswith(DELETIONS)
+def _is_hidden(piece: ChunkSlice) -> bool:
+    return piece.stream[:1] == OWN and not piece.stream.startswith(DELETIONS)
 
 
-def _blank(run: Run) -> Run:
-    if not _is_hidden(run):
-        return run
-    return run._replace(stream=HIDDEN_STREAM, first_version=1, chunk=_blank_chunk(run.chunk.count))
+def _blank(piece: ChunkSlice) -> ChunkSlice:
+    if not _is_hidden(piece):
+        return piece
+    return piece._replace(stream=HIDDEN_STREAM, first_version=1, chunk=_blank_chunk(piece.chunk.count))
 
 
 @lru_cache(maxsize=256)

@@ -362,6 +362,6 @@ def size_of(page: Page) -> int:
     """Estimate the memory of a page and its response: each chunk unpacked and again as JSON, plus each
     event's other fields."""
     size = 0
-    for run in page.runs:
-        size += 2 * max(run.chunk.raw_size, len(run.chunk.data)) + EVENT_ENVELOPE_BYTES * run.take
+    for piece in page.slices:
+        size += 2 * max(piece.chunk.raw_size, len(piece.chunk.data)) + EVENT_ENVELOPE_BYTES * piece.take
     return size

@@ -146,4 +146,4 @@ class Eraser:
                 await asyncio.sleep(OVERLOADED_PAUSE_S)
                 continue
             number, last = page.next_from, newest if last is None else last
-            await asyncio.sleep(sum(len(run.chunk.data) for run in page.runs) / self._bytes_per_s)
+            await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / self._bytes_per_s)

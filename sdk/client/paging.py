@@ -110,7 +110,7 @@ async def next_events(
         is_last = not found.next_from or (
             isinstance(page, PartitionPage) and page.next_from > page.last_position
         )
-        if found.events or not page.runs or is_last or _is_filtered(read):
+        if found.events or not page.slices or is_last or _is_filtered(read):
             return found if deleted == found.deleted else replace(found, deleted=deleted)
         if position := read[1]:
             check_advance(*((position, found.next_from) if read.forward else (found.next_from, position)))

@@ -1,6 +1,6 @@
 """Unpacks the pages that nodes send, after checking the sizes that their chunks declare.
 
-A response is untrusted input. A page is rejected if its runs are inconsistent, or if its chunks declare
+A response is untrusted input. A page is rejected if its slices are inconsistent, or if its chunks declare
 more than a chunk or a page may hold, which bounds the memory that it can take. Invalid bytes fail the read
 and close the connection.
 """
@@ -15,10 +15,10 @@ from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
     WITH_NOTICES,
+    ChunkSlice,
     PageRead,
     PartitionPage,
     ReadPartition,
-    Run,
     StreamPage,
     TagPage,
     deletion_summary,
@@ -38,8 +38,8 @@ bound."""
 
 def stream_events(page: StreamPage, call: Call) -> StreamEvents:
     """A page of a stream, unpacked."""
-    events, runs = wanted_of(page, call), page.runs
-    if runs and runs[-1].take:  # the common case: no summary of deletions
+    events, slices = wanted_of(page, call), page.slices
+    if slices and slices[-1].take:  # the common case: no summary of deletions
         return StreamEvents(new_tuple(StreamInfo, page[:5]), events, page.next_from)
     return StreamEvents(info_of(page), events, page.next_from, page.deleted)
 
@@ -73,8 +73,8 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
     assert isinstance(asked, ReadPartition)
     if asked.prefix[:1] == OWN or WITH_NOTICES in asked.not_types:
         return page
-    runs = [run for run in page.runs if not is_unlisted(run.stream)]
-    return page if len(runs) == len(page.runs) else page._replace(runs=tuple(runs))
+    slices = [piece for piece in page.slices if not is_unlisted(piece.stream)]
+    return page if len(slices) == len(page.slices) else page._replace(slices=tuple(slices))
 
 
 def info_of(page: StreamPage) -> StreamInfo:
@@ -88,7 +88,7 @@ def info_of(page: StreamPage) -> StreamInfo:
 def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Event]:
     """The events of a page in reading order; raises `UnreadableAnswer`."""
     try:
-        _check_runs(page.runs)
+        _check_slices(page.slices)
         return page.events()
     except Exception as error:  # untrusted bytes can be invalid in any way
         raise _unreadable(error, call) from error
@@ -97,18 +97,22 @@ def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Ev
 def checked(page: PartitionPage, call: Call) -> PartitionPage:
     """Return the page without its deletion records, if it is safe to unpack. Raises `UnreadableAnswer`."""
     try:
-        _check_runs(page.runs)
+        _check_slices(page.slices)
     except Corrupt as error:
         raise _unreadable(error, call) from error
     return _without_records(page, call)
 
 
-def _check_runs(runs: Sequence[Run]) -> None:
+def _check_slices(slices: Sequence[ChunkSlice]) -> None:
     raw = 0
-    if runs and not runs[-1].take and runs[-1] == deletion_summary(runs[-1].skip, runs[-1].first_version):
-        runs = runs[:-1]
-    for run in runs:
-        skip, take, chunk = run.skip, run.take, run.chunk
+    if (
+        slices
+        and not slices[-1].take
+        and slices[-1] == deletion_summary(slices[-1].skip, slices[-1].first_version)
+    ):
+        slices = slices[:-1]
+    for piece in slices:
+        skip, take, chunk = piece.skip, piece.take, piece.chunk
         count, raw_size, codec = chunk.count, chunk.raw_size, chunk.codec
         if count > CHUNK_EVENTS_MAX or (raw_size > CHUNK_RAW_MAX and count > 1):
             raise Corrupt(f"a chunk of {count} events that claims {raw_size} bytes")

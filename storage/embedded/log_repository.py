@@ -485,4 +485,4 @@ def _reader_of(storage: Storage) -> LogReader:
 
 
 def _has_system_streams(page: PartitionPage) -> bool:
-    return OWN in {run.stream[:1] for run in page.runs}
+    return OWN in {piece.stream[:1] for piece in page.slices}

@@ -1,7 +1,7 @@
 """Reads of events, and the pages that they return.
 
-A page holds *runs*: ranges of stored chunks, which stay packed until a reader asks for the events. The read
-engine (`storage.reading`) builds the pages, and the native protocol sends both reads and pages unchanged.
+A page holds slices of stored chunks, which stay packed until a reader asks for the events. The read engine
+(`storage.reading`) builds the pages, and the native protocol sends both reads and pages unchanged.
 """
 
 from __future__ import annotations
@@ -94,13 +94,13 @@ PageRead = ReadStream | ReadPartition | ReadTag
 """The reads of events, which can be long polls."""
 
 
-class Run(NamedTuple):
+class ChunkSlice(NamedTuple):
     """A slice of a stored chunk of one stream's events: `take` events after the first `skip`.
 
     `first_version`, `first_position` and `first_tag_number` (0 without a tag) are those of the chunk's
     first event, even if that one is skipped.
 
-    A page's last run may be a `deletion_summary` instead.
+    A page's last slice may be a `deletion_summary` instead.
     """
 
     stream: str
@@ -113,7 +113,7 @@ class Run(NamedTuple):
     chunk: Chunk
 
     def events(self, partition: int) -> list[Event]:
-        """The run's events, in ascending order."""
+        """The slice's events, in ascending order."""
         stream, first_version, first_position, first_tag_number, timestamp_us, skip, take, chunk = self
         return decode_chunk(
             chunk,
@@ -128,32 +128,32 @@ class Run(NamedTuple):
         )
 
 
-class CachedRuns(tuple[Run, ...]):
+class CachedSlices(tuple[ChunkSlice, ...]):
     """Runs that many responses share, so that they are encoded only once."""
 
     @cached_property
     def packed(self) -> Raw:
-        """The runs as msgpack."""
+        """The slices as msgpack."""
         return Raw(pack(tuple(self)))
 
 
 _NO_EVENTS = Chunk(0, 1, PLAIN, b"\x90")
 
 
-def deletion_summary(deleted: int, first_version: int = 1) -> Run:
-    """The run without events that ends a page which deletions affect. It holds the number of `deleted`
+def deletion_summary(deleted: int, first_version: int = 1) -> ChunkSlice:
+    """The slice without events that ends a page which deletions affect. It holds the number of `deleted`
     events that the page passed over, and the stream's first version. Clients of 0.2 reject it."""
-    return Run("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
+    return ChunkSlice("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
 
 
-def removals_summary(removals: Removals) -> Run:
+def removals_summary(removals: Removals) -> ChunkSlice:
     """The `deletion_summary` for a read of only a stream's metadata, which also has its removals."""
     first_version, is_truncated, erased = removals
-    return Run("", first_version, 1 + is_truncated, erased, 0, 0, 0, _NO_EVENTS)
+    return ChunkSlice("", first_version, 1 + is_truncated, erased, 0, 0, 0, _NO_EVENTS)
 
 
-def _summary_in(runs: Sequence[Run]) -> Run:
-    return runs[-1] if runs and not runs[-1].chunk.count else _NOTHING_DELETED
+def _summary_in(slices: Sequence[ChunkSlice]) -> ChunkSlice:
+    return slices[-1] if slices and not slices[-1].chunk.count else _NOTHING_DELETED
 
 
 _NOTHING_DELETED = deletion_summary(0)
@@ -162,7 +162,7 @@ _NOTHING_DELETED = deletion_summary(0)
 class StreamPage(NamedTuple):
     """A stream's metadata and a page of its events.
 
-    `runs` are in reading order: newest first for a backward read, though the events within a run always
+    `slices` are in reading order: newest first for a backward read, though the events within a slice always
     ascend. After a read with a type filter they may also contain other types, which `of_types` removes.
     `next_from` is 0 if there is no next page.
     """
@@ -174,35 +174,35 @@ class StreamPage(NamedTuple):
     updated_us: int
     next_from: int
     forward: bool
-    runs: tuple[Run, ...]
+    slices: tuple[ChunkSlice, ...]
 
     @property
     def deleted(self) -> int:
         """How many deleted events lie between the requested start and the end of this page."""
-        return _summary_in(self.runs).skip
+        return _summary_in(self.slices).skip
 
     @property
     def first_version(self) -> int:
         """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
-        return _summary_in(self.runs).first_version
+        return _summary_in(self.slices).first_version
 
     @property
     def removals(self) -> Removals | None:
         """What was removed from the stream, if the page has a `removals_summary`."""
-        run = _summary_in(self.runs)
-        if not run.first_position:
+        piece = _summary_in(self.slices)
+        if not piece.first_position:
             return None
-        return Removals(run.first_version, run.first_position > 1, run.first_tag_number)
+        return Removals(piece.first_version, piece.first_position > 1, piece.first_tag_number)
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
-        return _events(self.runs, self.partition, self.forward)
+        return _events(self.slices, self.partition, self.forward)
 
 
 class PartitionPage(NamedTuple):
     """A page of a partition's events by position; `last_position` is the newest committed one.
 
-    `runs` as in `StreamPage`.
+    `slices` as in `StreamPage`.
     """
 
     partition: int
@@ -212,38 +212,43 @@ class PartitionPage(NamedTuple):
     the partition, or at `until_us`, it is `last_position + 1` for a forward read and 0 for a backward one.
     """
     forward: bool
-    runs: tuple[Run, ...]
+    slices: tuple[ChunkSlice, ...]
 
     @property
     def deleted(self) -> int:
         """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
-        return _summary_in(self.runs).skip
+        return _summary_in(self.slices).skip
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
-        return _events(self.runs, self.partition, self.forward)
+        return _events(self.slices, self.partition, self.forward)
 
     def batch(self) -> StoredBatch:
         """The same events as columns, without an object for each event."""
         if not self.forward:
             return StoredBatch.of_events(self.events())
         fields: list[object] = []  # flat, because the garbage collector would scan each row
-        for _, _, _, _, _, skip, take, chunk in self.runs:
+        for _, _, _, _, _, skip, take, chunk in self.slices:
             for row in unpack_chunk(chunk)[skip : skip + take]:
                 fields += row
-        return StoredBatch(tuple(fields), partial(_origins, self.runs, self.partition))
+        return StoredBatch(tuple(fields), partial(_origins, self.slices, self.partition))
 
     @property
-    def chunks(self) -> tuple[Run, ...]:
-        """Deprecated: `runs`."""
+    def runs(self) -> tuple[ChunkSlice, ...]:
+        """A released name of `slices`."""
+        return self.slices
+
+    @property
+    def chunks(self) -> tuple[ChunkSlice, ...]:
+        """Deprecated: `slices`."""
         compat.warn("page_chunks")
-        return self.runs
+        return self.slices
 
 
 class TagPage(NamedTuple):
     """A page of a tag's events by number; `last_number` is the newest committed one.
 
-    `runs` and `next_from` as in `StreamPage`.
+    `slices` and `next_from` as in `StreamPage`.
     """
 
     tag: str
@@ -251,37 +256,37 @@ class TagPage(NamedTuple):
     last_number: int
     next_from: int
     forward: bool
-    runs: tuple[Run, ...]
+    slices: tuple[ChunkSlice, ...]
 
     @property
     def deleted(self) -> int:
         """As in `StreamPage`."""
-        return _summary_in(self.runs).skip
+        return _summary_in(self.slices).skip
 
     def events(self) -> list[Event]:
-        """The events of its runs in reading order (descending if the read was backward)."""
-        return _events(self.runs, self.partition, self.forward)
+        """The events of its slices in reading order (descending if the read was backward)."""
+        return _events(self.slices, self.partition, self.forward)
 
 
-def _origins(runs: Sequence[Run], partition: int) -> list[Origin]:
+def _origins(slices: Sequence[ChunkSlice], partition: int) -> list[Origin]:
     return [
         Origin(take, stream, version + skip, partition, position + skip, time_us, number and number + skip)
-        for stream, version, position, number, time_us, skip, take, _ in runs
+        for stream, version, position, number, time_us, skip, take, _ in slices
     ]
 
 
 _decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
 
 
-def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
+def _events(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event]:
     found: list[Event] = []
-    for run in runs:
-        stream, version, position, number, time_us, _, take, (count, _, codec, packed) = run
+    for piece in slices:
+        stream, version, position, number, time_us, _, take, (count, _, codec, packed) = piece
         if count == take == 1 and codec == PLAIN:  # the common case: an append of one small event
             try:
                 ((id_, type_, data, meta, encoding),) = _decode_one(packed)
             except (DecodeError, UnicodeDecodeError):
-                pass  # `Run.events` reports it
+                pass  # `ChunkSlice.events` reports it
             else:
                 row = (
                     stream,
@@ -298,7 +303,7 @@ def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
                 )
                 found.append(new_tuple(Event, row))
                 continue
-        events = run.events(partition)
+        events = piece.events(partition)
         found += events if forward else reversed(events)
     return found
 

@@ -31,7 +31,7 @@ from allsource.storage.reading.committed import info_of, is_until, last_of, newe
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 from allsource.storage.reading.rereads import Rereads
-from allsource.storage.reading.runs import Axis, RunsOfPage, StreamAxis, TagAxis
+from allsource.storage.reading.runs import Axis, PageBuilder, StreamAxis, TagAxis
 from allsource.storage.reading.scans import Scan
 
 
@@ -99,8 +99,10 @@ class LogReader:
         state = INTACT if deletions is None else deletions.state_of(stream)
         first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
         is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
-        if is_cacheable and (runs := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
-            return new_tuple(StreamPage, (*info, first + limit if first + limit <= last else 0, True, runs))
+        if is_cacheable and (slices := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
+            return new_tuple(
+                StreamPage, (*info, first + limit if first + limit <= last else 0, True, slices)
+            )
         axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, deletions)
         if is_cacheable and limit:
             next_from = self._rereads.forward(page, axis, first, last)
@@ -175,11 +177,11 @@ class LogReader:
 
     def _page(
         self, partition: int, request: PageRead, deletions: DeletionView | None, prefix: str = ""
-    ) -> RunsOfPage:
+    ) -> PageBuilder:
         wanted = EVERYTHING
         if request.types or request.not_types or prefix:
             wanted = Filter(request.types, request.not_types, prefix)
-        return RunsOfPage(
+        return PageBuilder(
             self._entries,
             partition,
             self._limits,
@@ -201,7 +203,7 @@ class LogReader:
         return position
 
 
-def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int, first: int = 1) -> int:
+def _collect(page: PageBuilder, axis: Axis, forward: bool, wanted: int, last: int, first: int = 1) -> int:
     """Fill a page starting at number `wanted`, and return where the next page starts. With 0, it starts at
     the first event, or at the newest when reading backward. The events below `first` are deleted."""
     if page.is_full:  # the caller wants only the metadata

@@ -2,8 +2,8 @@
 
 A stream's events are numbered by version and a tag's by tag number, and both are read in the same way. The
 index maps a number to a part of an entry (`Axis`), and the part's headers locate the chunk. Only that chunk
-is verified, and it is returned as stored. A `Run` is the range of a chunk's events that belongs to the
-page.
+is verified, and it is returned as stored. A `ChunkSlice` is the range of a chunk's events that belongs to
+the page.
 
 Whatever the request, and whatever else the entries hold, a page is limited in the events and bytes that it
 returns and in the entries that it fetches. A page that reaches a limit ends early, and reports where the
@@ -24,7 +24,7 @@ from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart, is
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import Run, deletion_summary
+from allsource.storage.model.pages import ChunkSlice, deletion_summary
 from allsource.storage.model.partition import tag_of
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
@@ -80,7 +80,7 @@ class TagAxis(Axis):
         return part.first_tag_number if tag_of(part.stream) == self.name else 0
 
 
-class RunsOfPage:
+class PageBuilder:
     """A page being built. It holds at most `limit` events, and skips the parts that `wanted` excludes."""
 
     __slots__ = (
@@ -96,7 +96,7 @@ class RunsOfPage:
         "events_left",
         "has_holes",
         "matches_all",
-        "runs",
+        "slices",
     )
 
     def __init__(
@@ -110,7 +110,7 @@ class RunsOfPage:
         has_holes: bool = False,
     ) -> None:
         """`has_holes`: scavenging may have removed index rows, so a missing number is not corruption."""
-        self.runs: list[Run] = []
+        self.slices: list[ChunkSlice] = []
         self.deleted = 0
         """How many deleted events the page has passed over."""
         self.has_holes = has_holes
@@ -129,11 +129,11 @@ class RunsOfPage:
         """Whether the page has reached one of its limits."""
         return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
 
-    def finish(self, first_version: int = 1) -> tuple[Run, ...]:
-        """The runs of the response."""
+    def finish(self, first_version: int = 1) -> tuple[ChunkSlice, ...]:
+        """The slices of the response."""
         if self.deleted or first_version > 1:
-            self.runs.append(deletion_summary(self.deleted, first_version))
-        return tuple(self.runs)
+            self.slices.append(deletion_summary(self.deleted, first_version))
+        return tuple(self.slices)
 
     def covers(self, entry: Entry, placed: PlacedPart) -> bool:
         """Like `Filter.wants`, with the notices that were asked for. A filler counts too, because it is
@@ -147,11 +147,11 @@ class RunsOfPage:
         """Charge the page for an entry that the caller fetched."""
         self._work_left -= entry.memory_bytes
 
-    def take_over(self, runs: Sequence[Run], count: int, size: int) -> bool:
-        """Add an earlier page's runs, of `count` events and `size` bytes, if they all fit."""
+    def take_over(self, slices: Sequence[ChunkSlice], count: int, size: int) -> bool:
+        """Add an earlier page's slices, of `count` events and `size` bytes, if they all fit."""
         if count > self.events_left or size > self.bytes_left:
             return False
-        self.runs += runs
+        self.slices += slices
         self.events_left -= count
         self.bytes_left -= size
         return True
@@ -321,9 +321,9 @@ class RunsOfPage:
         skip: int,
         take: int,
     ) -> bool:
-        """Add a run from one chunk, which starts at event `first` of the part. False if it does not fit."""
+        """Add a slice of one chunk, which starts at event `first` of the part. False if it does not fit."""
         size = head.raw_size if head.raw_size > head.stored_size else head.stored_size
-        if self.runs and size > self.bytes_left:
+        if self.slices and size > self.bytes_left:
             self.bytes_left = 0
             return False
         chunk = entry.chunk(head, at)
@@ -340,7 +340,7 @@ class RunsOfPage:
             take,
             chunk,
         )
-        self.runs.append(new_tuple(Run, fields))
+        self.slices.append(new_tuple(ChunkSlice, fields))
         self.bytes_left -= size
         self.events_left -= take
         return True

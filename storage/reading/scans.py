@@ -10,7 +10,7 @@ from __future__ import annotations
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.reading.entries import RecentEntries
-from allsource.storage.reading.runs import RunsOfPage
+from allsource.storage.reading.runs import PageBuilder
 
 _BYTES_AT_FIRST = 128 << 10
 """Bytes of records in a page's first fetch. It is small, because the page may need only ten events."""
@@ -28,7 +28,7 @@ class Scan:
         self,
         log: Storage,
         entries: RecentEntries,
-        page: RunsOfPage,
+        page: PageBuilder,
         *,
         partition: int,
         bound: int,
@@ -117,7 +117,7 @@ class Scan:
         return low
 
 
-def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
+def _add_entry(page: PageBuilder, entry: Entry, position: int) -> int:
     """Add an entry's matching events from `position` on. Returns the next position to read."""
     if entry.kind == GAP:
         page.deleted += entry.next_position - position
@@ -135,7 +135,7 @@ def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
     return position
 
 
-def _add_entry_backward(page: RunsOfPage, entry: Entry, position: int) -> int:
+def _add_entry_backward(page: PageBuilder, entry: Entry, position: int) -> int:
     """Add an entry's matching events backward from `position`. Returns the next position to read."""
     if entry.kind == GAP:
         page.deleted += position + 1 - entry.first_position

@@ -64,7 +64,7 @@ def test_the_blocking_apis_take_batches(node) -> None:
     batch = numbers(3)
     with node.blocking_client() as client, BlockingRepository("memory://") as events:
         client.append("a", batch)
-        [scanned] = [one.batch() for one in client.scan_pages() if one.runs]
+        [scanned] = [one.batch() for one in client.scan_pages() if one.slices]
         events.append("copy", scanned)
         assert StoredBatch.of_events(events.read_stream("copy")) == scanned == batch
 
@@ -91,7 +91,7 @@ async def test_a_page_is_copied_within_its_store_with_new_ids(node) -> None:
     async with node.client() as client:
         await client.append("{t}-a", numbers(3))
         await client.erase("{t}-a", [2])
-        [batch] = [one.batch() async for one in client.scan_pages() if one.runs]
+        [batch] = [one.batch() async for one in client.scan_pages() if one.slices]
         with pytest.raises(EventIdConflict):
             await client.append("{t}-copy", batch)
         await client.append("{t}-copy", batch.with_new_ids())

@@ -30,10 +30,10 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
+    ChunkSlice,
     DescribeCluster,
     PartitionPage,
     ReadStream,
-    Run,
 )
 from allsource.storage.model.chunks import PLAIN, Chunk, unpack_chunks
 from allsource.storage.model.errors import NotOwner, Overloaded, ShuttingDown
@@ -733,7 +733,9 @@ async def test_a_response_that_no_call_waits_for_is_dropped(ready: Client, clust
 async def test_unreadable_events_raise_a_library_error(ready: Client, cluster: FakeCluster) -> None:
     partition = partition_of("s")
     owner = cluster.owner_of(partition)
-    page = PartitionPage(partition, 1, 2, True, (Run("s", 1, 1, 0, 0, 0, 1, Chunk(1, 1, PLAIN, b"\xc1")),))
+    page = PartitionPage(
+        partition, 1, 2, True, (ChunkSlice("s", 1, 1, 0, 0, 0, 1, Chunk(1, 1, PLAIN, b"\xc1")),)
+    )
     owner.service.meet = refuse_with(page)
     with pytest.raises(UnreadableAnswer) as caught:
         await ready.read_partition(partition)
@@ -744,7 +746,7 @@ async def test_unreadable_events_raise_a_library_error(ready: Client, cluster: F
 async def test_a_page_that_makes_no_progress_ends_a_scan(ready: Client, cluster: FakeCluster) -> None:
     await ready.append("s", [event(), event()])
     partition = partition_of("s")
-    run = cluster.store.runs[partition][0]
+    run = cluster.store.slices[partition][0]
     page = PartitionPage(partition, 99, 1, True, (run,))
     cluster.owner_of(partition).service.meet = refuse_with(page)
     with pytest.raises(UnreadableAnswer):

@@ -24,11 +24,11 @@ from allsource.client.unpacking import (
     tag_events,
 )
 from allsource.cluster.protocol.requests import (
+    ChunkSlice,
     PageRead,
     PartitionPage,
     ReadPartition,
     ReadTag,
-    Run,
     StreamPage,
     TagPage,
 )
@@ -66,13 +66,13 @@ def a_call(request: PageRead = ReadPartition(3)) -> Call:  # noqa: B008 (a tuple
     return call
 
 
-def page_of(*runs: Run) -> PartitionPage:
+def page_of(*runs: ChunkSlice) -> PartitionPage:
     return PartitionPage(3, 9, 10, True, runs)
 
 
-def run_of(chunk: Chunk, *, skip: int = 0, take: int | None = None, **fields: Any) -> Run:
+def run_of(chunk: Chunk, *, skip: int = 0, take: int | None = None, **fields: Any) -> ChunkSlice:
     numbers = {"first_version": 5, "first_position": 70, "first_tag_number": 0, "timestamp_us": 9, **fields}
-    return Run("s", **numbers, skip=skip, take=chunk.count if take is None else take, chunk=chunk)
+    return ChunkSlice("s", **numbers, skip=skip, take=chunk.count if take is None else take, chunk=chunk)
 
 
 def numbered(count: int, size: int = 0) -> list[NewEvent]:
@@ -253,7 +253,7 @@ _CHUNKS = st.builds(
 
 
 @given(st.lists(st.builds(run_of, _CHUNKS, skip=st.integers(0, 3), take=st.none() | st.integers(0, 3))))
-def test_an_arbitrary_page_yields_events_or_the_expected_error(runs: list[Run]) -> None:
+def test_an_arbitrary_page_yields_events_or_the_expected_error(runs: list[ChunkSlice]) -> None:
     try:
         found = events_of(page_of(*runs), a_call())
     except UnreadableAnswer:

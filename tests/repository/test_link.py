@@ -37,9 +37,9 @@ async def test_a_read_ends_at_the_position_that_was_last_when_it_began() -> None
             def meet(request: object, reply: object) -> object:
                 """Simulate a writer that appends faster than any reader can read."""
                 if not isinstance(request, DescribeCluster):
-                    store.runs[partition] += [
+                    store.slices[partition] += [
                         run._replace(first_position=store.last_position(partition) + 1)
-                        for run in store.runs[partition][:10]
+                        for run in store.slices[partition][:10]
                     ]
                 return ToyService.PASS
 

@@ -15,14 +15,14 @@ from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, m
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.reading import scans
-from allsource.storage.reading.runs import RunsOfPage
+from allsource.storage.reading.runs import PageBuilder
 
 _written = LogView.written
 _view_at = DeletionViews.at
 _init = Scavenge.__init__
 _joined = Scavenge._joined
 _add_entry = scans._add_entry
-_deleted_in = RunsOfPage._deleted_in
+_deleted_in = PageBuilder._deleted_in
 _take_write = Group.take_write
 
 
@@ -66,11 +66,11 @@ def _joins_a_live_entry(self: Scavenge, earlier: Entry, later: Entry) -> Entry |
     return _joined(self, earlier, later)
 
 
-def _gaps_are_not_counted(page: RunsOfPage, entry: Entry, position: int) -> int:
+def _gaps_are_not_counted(page: PageBuilder, entry: Entry, position: int) -> int:
     return entry.next_position if entry.kind == GAP else _add_entry(page, entry, position)
 
 
-def _one_more_is_deleted(self: RunsOfPage, part: Part) -> int:
+def _one_more_is_deleted(self: PageBuilder, part: Part) -> int:
     deleted = _deleted_in(self, part)
     return min(part.count, deleted + 1) if deleted else 0
 
@@ -117,7 +117,7 @@ DELETION_MUTANTS = {
     ),
     "deletion-skips-live": (
         "A read counts a live event as deleted",
-        _patched(RunsOfPage, "_deleted_in", _one_more_is_deleted),
+        _patched(PageBuilder, "_deleted_in", _one_more_is_deleted),
     ),
     "deletion-erases-nothing": (
         "Erased data stays readable",

@@ -33,12 +33,12 @@ async def stored_pages(
     pages = []
     while left > 0 and bytes_left > 0:
         page = await read(ReadPartition(partition, position, left))
-        count = sum(run.take for run in page.runs)
+        count = sum(piece.take for piece in page.slices)
         if not count:
             break
         pages.append(page)
         position, left = position + count, left - count
-        bytes_left -= sum(run.chunk.raw_size * run.take // run.chunk.count for run in page.runs)
+        bytes_left -= sum(piece.chunk.raw_size * piece.take // piece.chunk.count for piece in page.slices)
     return pages
 
 

@@ -110,7 +110,7 @@ class ServiceFeed:
         except NotFound as missing:
             return span_of_missing(missing, first)
         assert isinstance(page, Page)
-        size = sum([run.chunk.raw_size for run in page.runs])
+        size = sum([piece.chunk.raw_size for piece in page.slices])
         return span_of(page, await self._context.work(size, page.events), first, selection)
 
     def sent(self, track: Track, first: int) -> None:
@@ -161,8 +161,8 @@ class ServiceFeed:
                 page = await self._look(track, number)
             except NotFound:
                 return NUMBER_MAX
-            if page.runs and page.runs[0].take:
-                return page.runs[0].timestamp_us
+            if page.slices and page.slices[0].take:
+                return page.slices[0].timestamp_us
             if not number < page.next_from <= newest_of(page):
                 return NUMBER_MAX
             number = page.next_from
@@ -183,7 +183,7 @@ class ServiceFeed:
         def reply(outcome: Result | AllsourceError) -> None:
             if answer.done():  # the client may be gone
                 return
-            if place is not None and isinstance(outcome, Page) and outcome.runs:
+            if place is not None and isinstance(outcome, Page) and outcome.slices:
                 if not self._has_room():
                     answer.set_result(None)
                     return

@@ -307,7 +307,7 @@ class Reads:
         if request.token and not context.min_index and isinstance(answer, Page) and answer.deleted:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page):
-            self._turns.charge(RENDERING_US_PER_EVENT * sum(run.take for run in answer.runs))
+            self._turns.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
 
     def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
@@ -403,7 +403,7 @@ def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:
     """Whether the result is an empty page that reached the end of the committed events."""
     if not isinstance(answer, StreamPage | TagPage | PartitionPage):
         return False
-    if answer.runs and (answer.runs[0].take or answer.deleted):
+    if answer.slices and (answer.slices[0].take or answer.deleted):
         return False
     return (
         answer.next_from > answer.last_position

@@ -644,7 +644,7 @@ def test_a_large_response_may_hold_many_values() -> None:
     runs = [["s", 1, 1, 0, 1, 0, 1, [1, 40, 0, b"b" * 40]]] * 30_000
     payload = packed(Kind.RESULTS, [1, Op.READ_PARTITION, 1, 1, 1, True, runs])
     ((_, page),) = decode_results(unpack(payload, answers=True))
-    assert len(page.runs) == 30_000  # type: ignore[union-attr]
+    assert len(page.slices) == 30_000  # type: ignore[union-attr]
     with pytest.raises(ProtocolError):
         unpack(payload)
 

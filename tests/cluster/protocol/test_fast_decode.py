@@ -162,7 +162,7 @@ def test_an_overstated_length_allocates_little(bomb: bytes) -> None:
 def test_arrays_have_the_codecs_bounds() -> None:
     page = PartitionPage(1, 1, 1, True, (RUN,) * (LARGE_VALUES_MAX + 1))
     assert quick_results(results_of(page)) is None
-    assert quick_results(results_of(page._replace(runs=page.runs[1:]))) is not None
+    assert quick_results(results_of(page._replace(slices=page.slices[1:]))) is not None
     item = encode_result(1, RESULTS[0])
     for count in (SMALL_ARRAY_MAX, SMALL_ARRAY_MAX + 1):
         payload = batch_prefix(Kind.RESULTS, count) + item * count

@@ -78,7 +78,7 @@ def test_operations() -> None:
     assert answered == {int(row.op): (row.shape.name, row.shape.text) for row in codec.RESULTS}
     assert {*asked, *answered, codec.Op.PASS_ON, codec.Op.ON_BEHALF} == set(codec.Op)
     assert f"    chunk = [{codec.CHUNK.text}]\n" in PAGE
-    assert f"`run = [{codec.RUN.text}]`" in PAGE
+    assert f"`slice = [{codec.RUN.text}]`" in PAGE
 
 
 def test_messages() -> None:

@@ -34,6 +34,7 @@ from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     AppendResult,
+    ChunkSlice,
     ClusterView,
     DescribeCluster,
     GroupHeartbeat,
@@ -54,7 +55,6 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Request,
     Result,
-    Run,
     StatsPage,
     StreamPage,
     StreamsPage,
@@ -149,8 +149,8 @@ REQUESTS: list[Request] = [
     ReadLag(3, 2, "order-", ("Paid",), ("Viewed",), True),
 ]
 
-RUN = Run("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
-TAGGED = Run("{t}-1", 8, 11, 2**63 - 1, 1_700_000_000_000_000, 1, 1, CHUNK)
+RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
+TAGGED = ChunkSlice("{t}-1", 8, 11, 2**63 - 1, 1_700_000_000_000_000, 1, 1, CHUNK)
 RESULTS: list[Result | AllsourceError] = [
     AppendResult(3, 12, 20, 21, (AppendedStream("account-{1}", 1, 2),), False, 7),
     AppendResult(3, 12, 20, 21, (AppendedStream("a", 1, 1), AppendedStream("b", 2, 2)), True),

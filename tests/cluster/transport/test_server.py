@@ -452,7 +452,7 @@ async def test_pages_for_a_client_with_a_large_backlog_are_rejected(
     handler: Recorder, page: PartitionPage | TagPage
 ) -> None:
     """Other nodes deliver these pages at any time, so they are no reason to disconnect the client."""
-    page = page._replace(runs=(RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
+    page = page._replace(slices=(RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
     handler.answer = lambda _: None
     server = await serve(handler, outgoing_bytes_max=8 << 20)
     caller = await Caller(client()).connect(server.port)

@@ -18,6 +18,7 @@ import structlog
 from allsource.client import AccessDenied, Client, NewEvent, Unavailable
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    ChunkSlice,
     DescribeCluster,
     GroupHeartbeat,
     Ping,
@@ -25,7 +26,6 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     ReadStream,
     Result,
-    Run,
     StreamPage,
 )
 from allsource.config.schema import AuthSettings
@@ -76,7 +76,7 @@ def append_of(count: int) -> AppendRequest:
 
 def page_of(count: int) -> StreamPage:
     [chunk] = append_of(count).parts[0].chunks
-    run = Run("s", 1, 1, 0, 0, 0, count, chunk)
+    run = ChunkSlice("s", 1, 1, 0, 0, 0, count, chunk)
     return StreamPage("s", 0, count, 0, 0, 0, True, (run,))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.cluster.protocol.requests import (
+    ChunkSlice,
     ClusterView,
     DescribeCluster,
     ListStreams,
@@ -12,7 +13,6 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     Request,
     Result,
-    Run,
     StreamsPage,
 )
 from allsource.node.admission.redaction import HIDDEN_STREAM, HIDDEN_TYPE, redacting
@@ -36,9 +36,9 @@ def shown(user: User, asked: Request, answer: Result) -> Result:
     return one
 
 
-def run(stream: str, position: int, *words: str) -> Run:
+def run(stream: str, position: int, *words: str) -> ChunkSlice:
     [chunk] = pack_events([NewEvent.json("Said", word) for word in words])
-    return Run(stream, 5, position, 0, 1, 0, chunk.count, chunk)
+    return ChunkSlice(stream, 5, position, 0, 1, 0, chunk.count, chunk)
 
 
 PAGE = PartitionPage(

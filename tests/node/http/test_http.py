@@ -358,7 +358,7 @@ async def test_stream_ids_are_url_decoded(
     answer = await http.post(url, json={"events": [event()]})
     assert answer.status == 201, await answer.text()
     assert (await answer.json())["stream"] == stream
-    assert [s.stream for s in service.store.runs[partition_of(stream)]] == [stream]
+    assert [s.stream for s in service.store.slices[partition_of(stream)]] == [stream]
     status, page = await get(http, url)  # type: ignore[arg-type]
     assert (status, page["events"][0]["stream"]) == (200, stream)
 

@@ -14,10 +14,10 @@ from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap, Membe
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
+    ChunkSlice,
     MarkState,
     ReadMark,
     ReadRequest,
-    Run,
     StreamPage,
 )
 from allsource.node.reconcile.controller import STEP_EVERY_S, Change, Controller
@@ -90,7 +90,7 @@ class Case:
 
     def page(self) -> StreamPage:
         (chunk,) = pack_events([NewEvent(MAP_TYPE, self.versions[-1].encode())], compress=False)
-        run = Run("$cluster", len(self.versions), 1, 0, 1, 0, 1, chunk)
+        run = ChunkSlice("$cluster", len(self.versions), 1, 0, 1, 0, 1, chunk)
         return StreamPage("$cluster", 8, len(self.versions), 1, 1, 0, False, (run,))
 
     def append(self, request: AppendRequest) -> AppendResult | WrongExpectedVersion:

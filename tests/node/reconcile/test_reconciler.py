@@ -10,7 +10,7 @@ import structlog
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
 from allsource.cluster.membership.recovery import recovered
-from allsource.cluster.protocol.requests import ReadStream, Run, StreamPage
+from allsource.cluster.protocol.requests import ChunkSlice, ReadStream, StreamPage
 from allsource.node.reconcile.reconciler import LOOKS_BEHIND, Reconciler
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
@@ -95,7 +95,7 @@ class Case:
         if self.newest is None:
             raise NotFound("no map")
         (chunk,) = pack_events([NewEvent(MAP_TYPE, self.newest.encode())], compress=False)
-        run = Run("$cluster", self.newest.version, 1, 0, 1, 0, 1, chunk)
+        run = ChunkSlice("$cluster", self.newest.version, 1, 0, 1, 0, 1, chunk)
         return StreamPage("$cluster", 8, self.newest.version, 1, 1, 0, False, (run,))
 
     def commit(self, newest: ClusterMap | None) -> list[Any]:

@@ -170,5 +170,5 @@ async def test_a_clock_that_jumps_ahead_gives_no_event_a_future_timestamp() -> N
         cluster.ahead_us[node] = YEAR_US
         assert isinstance(await cluster.ask(node, append((stream, events()))), AppendResult)
         page = await cluster.ask(node, ReadStream(stream))
-        assert before - 60_000_000 < page.runs[0].timestamp_us < wall_us() + 60_000_000
+        assert before - 60_000_000 < page.slices[0].timestamp_us < wall_us() + 60_000_000
         await until(lambda: any("clock" in entry["event"] for entry in heard.entries), "a warning")

@@ -36,7 +36,7 @@ def read_all(pages, request, bound):
         events += page.events()
         deleted += page.deleted
         sent |= {
-            event[2] for run in page.runs if run.stream[:1] != OWN for event in unpack_chunk(run.chunk)
+            event[2] for run in page.slices if run.stream[:1] != OWN for event in unpack_chunk(run.chunk)
         }
         if not page.next_from or page.next_from > getattr(page, "last_position", page.next_from):
             return events, deleted, sent - {b""}

@@ -124,7 +124,7 @@ def test_filtered_out_events_are_scanned_once(log: Log, monkeypatch: pytest.Monk
     of_tag = ReadTag("t", 1, not_types=("T",), local=True, waits=True)
     reads = (everywhere, of_stream, of_tag)
     found = [ask(log, read) for read in reads]
-    assert [page.runs for (page,) in found] == [(), (), ()], "who asks hears at once how far nothing goes"
+    assert [page.slices for (page,) in found] == [(), (), ()], "who asks hears at once how far nothing goes"
     answers = [ask(log, read_from(read, number)) for read, number in zip(reads, (4, 3, 2), strict=True)]
     begun.clear()
     for _ in range(3):
@@ -148,7 +148,7 @@ def test_a_read_that_finds_nothing_is_told_how_far_the_scan_got(log: Log) -> Non
     log.core.now = 2 * SECOND + module.LOOK_US
     log.reads.long_polls.look()
     (page,) = answers
-    assert (page.runs, page.next_from) == ((), 6)
+    assert (page.slices, page.next_from) == ((), 6)
     assert log.reads.long_polls.count == 0
 
 
@@ -194,7 +194,7 @@ def test_a_read_near_its_deadline_returns_what_there_is(log: Log) -> None:
     assert waiting == [[], [], [], []]
     log.core.now = ANSWERED_AT
     log.reads.long_polls.look()
-    assert [page.runs for (page,) in waiting] == [()] * 4
+    assert [page.slices for (page,) in waiting] == [()] * 4
     assert [waiting[0][0].current_version, waiting[1][0].current_version] == [2, 0]
     assert waiting[3] == [PartitionPage(0, 3, 4, True, ())]
 

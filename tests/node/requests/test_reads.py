@@ -84,7 +84,7 @@ def test_a_read_past_the_end_is_empty_and_has_no_next_page(log: Log) -> None:
 
 def test_a_limit_of_zero_returns_only_metadata(log: Log) -> None:
     page = log.stream(6, stream="b", limit=0)
-    assert (page.current_version, page.runs, page.next_from) == (2, (), 0)
+    assert (page.current_version, page.slices, page.next_from) == (2, (), 0)
     assert (page.created_us, page.updated_us) == (4000, 5000)
 
 
@@ -400,7 +400,7 @@ def test_a_page_reads_hardly_more_bytes_than_it_shows(
         log.append(("a", 1), size=30_000)
     costs = Costs(log, monkeypatch)
     page = log.stream(100, stream="a", forward=forward, limit=100)
-    assert len(page.runs) == 3
+    assert len(page.slices) == 3
     assert costs.bytes < 250_000
 
 
@@ -447,9 +447,9 @@ def test_a_page_is_bounded_by_the_other_content_of_its_entries(
         log.write(log.made(("a", 1)), *others)
     costs = Costs(log, monkeypatch)
     page = log.stream(60, stream="a", limit=60, forward=forward)
-    assert 10 < len(page.runs) < 40
+    assert 10 < len(page.slices) < 40
     assert costs.bytes < 1_000_000
-    assert page.next_from == (len(page.runs) + 1 if forward else 60 - len(page.runs))
+    assert page.next_from == (len(page.slices) + 1 if forward else 60 - len(page.slices))
     assert whole_stream(log, 60, "a", random.Random(1), forward=forward) == [
         event for event in log.events[:: 1 if forward else -1] if event.stream == "a"
     ]
@@ -484,7 +484,7 @@ def test_ten_of_a_thousand_events_touch_one_chunk(monkeypatch: pytest.MonkeyPatc
         touched.clear()
         page = log.stream(1, stream="a", limit=10, **request)
         assert len(touched) == 1
-        (run,) = page.runs
+        (run,) = page.slices
         assert run.chunk.count <= 256
     touched.clear()
     assert [event.position for event in log.partition(1, from_position=500, limit=3).events()] == [
@@ -500,12 +500,14 @@ def test_each_run_says_where_its_chunk_is(monkeypatch: pytest.MonkeyPatch) -> No
     log.append(("other", 3))
     log.append(("b{t}", 2), ("a{t}", 600))
     page = log.stream(2, stream="a{t}", from_version=250, limit=20)
-    assert [(r.first_version, r.first_position, r.first_tag_number, r.skip, r.take) for r in page.runs] == [
+    assert [
+        (r.first_version, r.first_position, r.first_tag_number, r.skip, r.take) for r in page.slices
+    ] == [
         (1, 6, 3, 249, 7),
         (257, 262, 259, 0, 13),
     ]
     page = log.stream(2, stream="a{t}", from_version=270, limit=20, forward=False)
-    assert [(run.first_version, run.skip, run.take) for run in page.runs] == [(257, 0, 14), (1, 250, 6)]
+    assert [(run.first_version, run.skip, run.take) for run in page.slices] == [(257, 0, 14), (1, 250, 6)]
     assert versions(page) == list(range(270, 250, -1))
 
 
@@ -516,9 +518,9 @@ def test_page_bytes_are_counted_as_the_reader_will_hold_them() -> None:
         news = [NewEvent("T", b"x" * 30_000, encoding=1)]
         log.write(new_append(("a", number, 0, pack_events(news))))
     page = log.stream(10, stream="a")
-    assert len(page.runs) == 3
-    assert sum(len(run.chunk.data) for run in page.runs) < 1000
-    assert len(log.partition(10).runs) == 3
+    assert len(page.slices) == 3
+    assert sum(len(run.chunk.data) for run in page.slices) < 1000
+    assert len(log.partition(10).slices) == 3
 
 
 # -- entries near the end of the log
@@ -553,13 +555,13 @@ def tagged() -> Log:
 
 
 def numbers(page: TagPage) -> list[int]:
-    found = [event.tag_number for run in page.runs for event in run.events(0)]
+    found = [event.tag_number for run in page.slices for event in run.events(0)]
     return found if page.forward else sorted(found, reverse=True)
 
 
 def test_a_tag_by_number(tagged: Log) -> None:
     page = tagged.tag(4, tag="t")
-    assert [event for run in page.runs for event in run.events(0)] == [
+    assert [event for run in page.slices for event in run.events(0)] == [
         event for event in tagged.events if event.stream.endswith("{t}")
     ]
     assert (numbers(page), page.last_number, page.next_from) == (list(range(1, 9)), 8, 0)
@@ -725,7 +727,7 @@ def whole_stream(log: Log, bound: int, stream: str, rng: random.Random, *, forwa
         found += page.events()
         if not page.next_from:
             return found
-        assert page.runs, "a page that leads on holds something"
+        assert page.slices, "a page that leads on holds something"
         start = page.next_from
 
 
@@ -736,11 +738,11 @@ def whole_tag(log: Log, bound: int, rng: random.Random, *, forward: bool) -> lis
         page = log.tag(
             bound, tag="t", from_number=start, limit=rng.choice([1, 7, 20, 20, 300]), forward=forward
         )
-        for run in page.runs:
+        for run in page.slices:
             found += run.events(0)[:: 1 if forward else -1]
         if not page.next_from:
             return found
-        assert page.runs, "a page that leads on holds something"
+        assert page.slices, "a page that leads on holds something"
         start = page.next_from
 
 

@@ -92,4 +92,4 @@ def test_a_cached_page_is_encoded_once_and_like_any_other() -> None:
     assert encode_result(7, cached) == encode_result(7, first)
     with mock.patch("allsource.storage.model.pages.pack", side_effect=AssertionError):
         assert encode_result(7, again) == encode_result(7, first)
-    assert vars(again.runs)["packed"]
+    assert vars(again.slices)["packed"]

@@ -121,7 +121,7 @@ def test_a_scan_for_rare_events_is_bounded_and_has_a_next_page(
         rare = number == 500
         log.append(("rare" if rare else f"s-{number}", 1), type="Rare" if rare else "T")
     page = log.partition(1000, forward=forward, **asked)
-    assert page.runs == ()
+    assert page.slices == ()
     assert 1 < page.next_from < 1000
     assert [event.position for event in read_on(log, 1000, {**asked, "forward": forward})] == [500]
 

@@ -137,7 +137,7 @@ async def test_max_bytes_removes_the_oldest_events_of_all_partitions():
     async with Cluster(3) as cluster:
         for stream in STREAMS:
             await append(cluster, stream, 10)
-        (run,) = (await ask(cluster, ReadStream(STREAMS[0]))).runs
+        (run,) = (await ask(cluster, ReadStream(STREAMS[0]))).slices
         await set_policy(cluster, max_bytes=3 * run.chunk.raw_size)
         await begin_at(cluster, STREAMS[:-3], 11)
         await apply_now(cluster)
