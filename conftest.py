@@ -8,6 +8,8 @@ import pytest
 
 from tests.tiers import is_full
 
+pytest.register_assert_rewrite("tests.support")
+
 
 class _FailuresAtOnce:
     """Reports each failure immediately, because a run that is killed prints no summary."""

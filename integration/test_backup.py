@@ -7,7 +7,8 @@ import structlog
 from allsource.cli.backup import copying
 from allsource.cli.targets import connect
 from allsource.config.load import load_settings
-from tests.cli.test_cli_backup import PARTITIONS, Site, events_of
+from tests.support.backups import Site, events_of
+from tests.support.trading import PARTITIONS
 
 
 async def test_a_backup_of_postgres_continues_when_a_leader_is_killed(

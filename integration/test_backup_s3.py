@@ -15,8 +15,8 @@ from botocore.exceptions import BotoCoreError, ClientError
 from allsource.cli.control.ports import free_ports
 from allsource.config.load import load_settings
 from integration.deploy.tools import tool, wait_for
-from tests.cli.test_cli_backup import Site, events_of
-from tests.node.test_cut import command, running
+from tests.support.backups import Site, events_of
+from tests.support.trading import command, running
 
 KEY, SECRET, BUCKET = "test-key", "test-secret", "backups"
 

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shutil
-import subprocess
-import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -15,16 +12,9 @@ from allsource.cli.drill.history import ACKNOWLEDGED, History
 from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.repository import open_repository
 from integration.harness import Clusters, append_body, ask, end, faults, wait_for, written_to
+from tests.support.checkpoint_commands import allsource, copy_of
 
 SEED = 20261123
-
-
-async def allsource(*arguments: object) -> subprocess.CompletedProcess[str]:
-    """The command line, as a user calls it."""
-    command = [sys.executable, "-m", "allsource", *map(str, arguments)]
-    return await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, timeout=280, check=False
-    )
 
 
 async def events_in(copy: Path) -> list[list[bytes]]:
@@ -36,11 +26,6 @@ async def events_in(copy: Path) -> list[list[bytes]]:
             assert [event.position for event in page] == list(range(1, len(page) + 1))
             found.append([event.id for event in page])
         return found
-
-
-def copy_of(cluster: ClusterProcess, node_id: str, name: str) -> Path:
-    """Where a node puts a checkpoint."""
-    return cluster.settings.node(node_id).data_dir / "checkpoints" / name
 
 
 async def test_every_node_is_checkpointed_under_load(clusters: Clusters) -> None:

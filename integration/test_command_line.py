@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import signal
 import subprocess
-import sys
-from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,93 +14,10 @@ import pytest
 
 from allsource.cli.control.adopted import listener
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.cli.control.processes import until
 from allsource.config.load import load_settings
 from allsource.storage.model.partition import partition_of
-from integration.harness import PATIENCE_S, Clusters, append_body, ask
-
-ALLSOURCE = [sys.executable, "-m", "allsource"]
-
-
-def allsource(
-    *arguments: str | Path, stdin: bytes = b"", **environment: str
-) -> subprocess.CompletedProcess[str]:
-    """Run a command to completion."""
-    done = subprocess.run(
-        [*ALLSOURCE, *map(str, arguments)],
-        input=stdin,
-        capture_output=True,
-        timeout=280,
-        env={**os.environ, **environment},
-        check=False,
-    )
-    out, err = done.stdout.decode(), done.stderr.decode()
-    assert "Traceback" not in out + err, out + err
-    return subprocess.CompletedProcess(done.args, done.returncode, out, err)
-
-
-class Launch:
-    """A running `allsource launch --json` and its output."""
-
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.process = process
-        self.happened: list[dict[str, Any]] = []
-        self._reading = asyncio.create_task(self._read())
-
-    async def _read(self) -> None:
-        assert self.process.stdout is not None
-        async for line in self.process.stdout:
-            self.happened.append(json.loads(line))
-
-    def told(self, happened: str, node: str | None = None) -> list[dict[str, Any]]:
-        """The output records of this kind for this node."""
-        return [
-            one for one in self.happened if one["happened"] == happened and node in (None, one.get("node"))
-        ]
-
-    async def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Wait for a condition on its output or behaviour."""
-        await until(condition, PATIENCE_S, f"{what}; it said {self.happened[-3:]}")
-
-    async def ended(self) -> int:
-        """Its exit status, once all its output has been read."""
-        async with asyncio.timeout(PATIENCE_S):
-            await self._reading
-            return await self.process.wait()
-
-    def pids(self) -> list[int]:
-        """The pids of every child that was ever started."""
-        return [one["pid"] for one in self.told("started")]
-
-
-@contextlib.asynccontextmanager
-async def launched(config: Path, *options: str) -> AsyncIterator[Launch]:
-    process = await asyncio.create_subprocess_exec(
-        *ALLSOURCE,
-        "launch",
-        str(config),
-        "--json",
-        *options,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    )
-    launch = Launch(process)
-    try:
-        yield launch
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await launch.ended()
-        await launch.until(lambda: not any(map(exists, launch.pids())), "all children to be gone")
-
-
-def exists(pid: int) -> bool:
-    """Whether a process is alive. A zombie is not."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return False
-    return stat[stat.rindex(")") + 2] not in "ZX"
+from integration.harness import Clusters, append_body, ask
+from tests.support.command_line import ALLSOURCE, allsource, exists, launched
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -7,8 +7,8 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent, UpgradeRequired
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, wait_for
-from integration.test_members import file_of
 from tests.releases.builds import FORMAT_2, build_of, upgrade
+from tests.support.cluster_files import file_of
 
 STREAMS = [f"order-{number}" for number in range(12)]
 REFUSAL = "cannot read deletion records"

@@ -11,9 +11,9 @@ from allsource.cli.targets import connect
 from allsource.client.consuming.retry import persist
 from allsource.config.load import load_settings
 from integration.harness import PATIENCE_S, Clusters, enable_tls, shell
-from integration.test_command_line import launched
 from tests.examples import README, fenced
 from tests.node.users import grant, listed, write_users
+from tests.support.command_line import launched
 
 
 async def test_the_demo_survives_a_killed_node_with_tls_and_users_and_can_be_removed(

@@ -12,7 +12,7 @@ from playwright.async_api import async_playwright
 from allsource.cli.drill.checks import KINDS
 from integration.chromium import launch_options
 from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Clusters
-from integration.test_command_line import ALLSOURCE, allsource
+from tests.support.command_line import ALLSOURCE, allsource
 
 BACKGROUND = "getComputedStyle(document.body).backgroundColor"
 

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import aiohttp
@@ -15,20 +12,9 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
-from tests.examples import README
+from integration.harness import PATIENCE_S, Clusters
 from tests.storage.postgres_server import PostgresServer
-
-EXAMPLES = README.parent / "examples"
-
-
-async def start(program: list[str | Path], **environment: str) -> asyncio.subprocess.Process:
-    return await asyncio.create_subprocess_exec(
-        *program,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-        env={**os.environ, "ALLSOURCE_SECRET": CLIENT_SECRET, **environment},
-    )
+from tests.support.example_programs import EXAMPLES, serving, start
 
 
 async def output(process: asyncio.subprocess.Process) -> str:
@@ -87,22 +73,6 @@ async def test_a_client_continues_when_a_node_dies(clusters: Clusters) -> None:
     said = await output(process)
     assert int(said.split(" appends acknowledged")[0].split()[-1]) > 100
     assert said.endswith("all of them are there, in order, once\n")
-
-
-@asynccontextmanager
-async def serving(cluster: ClusterProcess, port: int) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Run the live page's server until it is killed."""
-    program = [sys.executable, EXAMPLES / "live_page.py", *cluster.addresses]
-    process = await start(program, PORT=str(port), PYTHONUNBUFFERED="1")
-    try:
-        assert process.stdout is not None
-        async with asyncio.timeout(PATIENCE_S):
-            assert b"Running on" in await process.stdout.readline()
-        yield process
-    finally:
-        with suppress(ProcessLookupError):
-            process.kill()
-        await process.communicate()
 
 
 async def test_a_live_page_is_served(clusters: Clusters) -> None:

@@ -19,7 +19,7 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent
 from integration.harness import CLIENT_SECRET, DEADLINE_S, Clusters, wait_for
-from integration.test_examples import EXAMPLES
+from tests.support.example_programs import EXAMPLES
 
 SEED = 20261218
 WRITERS = 20

@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from integration.harness import PATIENCE_S, needs_curl, shell
-from integration.test_command_line import ALLSOURCE
 from tests.examples import README, commands, fenced
+from tests.support.command_line import ALLSOURCE
 
 
 @contextlib.asynccontextmanager

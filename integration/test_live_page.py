@@ -14,7 +14,7 @@ from allsource.cli.control.ports import free_ports
 from allsource.client import Client, NewEvent
 from integration.chromium import launch_options
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
-from integration.test_examples import serving
+from tests.support.example_programs import serving
 
 
 @pytest.fixture

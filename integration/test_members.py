@@ -6,46 +6,19 @@ import re
 import shutil
 import signal
 from collections import Counter
-from pathlib import Path
-from typing import Any
 
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
 from allsource.cli.members.api import ClusterApi
 from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_LEFT
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, shell, written_to
-from integration.test_command_line import launched
+from tests.support.cluster_files import file_of, founded
+from tests.support.command_line import launched
 
 SEED = 20261218
-
-
-def file_of(cluster: ClusterProcess, *node_ids: str) -> Path:
-    """The cluster's config file with only these nodes."""
-    settings = yaml.safe_load(cluster.config.read_text())
-    settings["nodes"] = [node for node in settings["nodes"] if node["id"] in node_ids]
-    path = cluster.config.with_name(f"{len(node_ids)}-nodes.yaml")
-    path.touch(mode=0o600)
-    path.write_text(yaml.safe_dump(settings, sort_keys=False))
-    return path
-
-
-async def founded(clusters: Clusters, nodes: int, founders: int, **settings: Any) -> ClusterProcess:
-    """A cluster of the first nodes in a config file. The remaining nodes have never started."""
-    cluster = await clusters.adopt(clusters.config(nodes, **settings))
-    first, later = cluster.ids[:founders], cluster.ids[founders:]
-    config = file_of(cluster, *first)
-    for node_id in first:
-        command = node_command(config, node_id)
-        log = cluster.config.parent / f"{node_id}.log"
-        cluster.nodes[node_id] = NodeProcess(node_id, command, output=log)
-    cluster.lose(*later)
-    cluster.start(*first)
-    await cluster.settled()
-    return cluster
 
 
 async def allsource(cluster: ClusterProcess, line: str) -> str:

@@ -13,7 +13,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from integration.harness import PATIENCE_S, Clusters, append_body, ask, wait_for, written_to
-from integration.test_command_line import allsource
+from tests.support.command_line import allsource
 
 STREAMS = [f"s-{number}" for number in range(48)]
 """Enough streams to cover partitions of every leader."""

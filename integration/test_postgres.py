@@ -20,9 +20,9 @@ from allsource.cli.drill.rounds import KILL, run_round
 from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_UNAVAILABLE
 from integration.harness import PATIENCE_S, Clusters, append_body, ask, faults, written_to
-from integration.test_command_line import ALLSOURCE, allsource
-from tests.storage.postgres.test_postgres_deletion import files_with, marked
 from tests.storage.postgres_server import PostgresServer
+from tests.support.command_line import ALLSOURCE, allsource
+from tests.support.postgres import files_with, marked
 
 SEED = 20260801
 HEALTH = "SELECT health_status, count(*) FROM {}.stream_health GROUP BY 1"

@@ -18,9 +18,9 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import copy_config
 from allsource.cli.targets import DEFAULT_CONFIG
 from integration.harness import PATIENCE_S, Clusters, append_body, ask, needs_curl, shell
-from integration.test_command_line import ALLSOURCE, launched
 from tests.examples import README, commands, fenced, page, replaced
 from tests.storage.postgres_server import PostgresServer
+from tests.support.command_line import ALLSOURCE, launched
 
 TEXT = README.read_text()
 ROOT = README.parent

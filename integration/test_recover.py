@@ -9,7 +9,7 @@ import yaml
 
 from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, append_body, ask, end, wait_for
-from integration.test_checkpoints import allsource
+from tests.support.checkpoint_commands import allsource
 
 
 async def test_one_node_recovers_alone_and_keeps_all_its_data(clusters: Clusters) -> None:

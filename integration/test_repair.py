@@ -8,7 +8,7 @@ from random import Random
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.readback import read_back
 from integration.harness import PATIENCE_S, Clusters, ask, end, wait_for
-from integration.test_checkpoints import allsource
+from tests.support.checkpoint_commands import allsource
 
 EVENTS = 40
 

@@ -11,10 +11,10 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, append_body, ask, end, shell, written_to
-from integration.test_checkpoints import allsource, copy_of
-from integration.test_tls import EXAMPLE
 from tests.examples import fenced, page
 from tests.releases.builds import FORMAT_2, build_of, upgrade
+from tests.support.checkpoint_commands import allsource, copy_of
+from tests.support.example_programs import EXAMPLE
 
 SEED = 20261218
 

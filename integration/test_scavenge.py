@@ -18,8 +18,8 @@ from allsource.storage.model.events import BINARY
 from allsource.storage.model.partition import partition_of
 from allsource.storage.rocksdb.storage import RocksStorage
 from integration.harness import CLIENT_SECRET, DEADLINE_S, PATIENCE_S, Clusters, ask, end
-from integration.test_checkpoints import allsource
-from integration.test_members import file_of, founded
+from tests.support.checkpoint_commands import allsource
+from tests.support.cluster_files import file_of, founded
 
 SEED = 31
 CUSTOMER, KEPT, METRICS = "customer-{7}", "order-{7}", "metrics-{7}"

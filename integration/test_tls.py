@@ -27,11 +27,10 @@ from integration.harness import (
     wait_for,
     written_to,
 )
-from integration.test_command_line import launched
-from tests.examples import README, replaced
+from tests.examples import replaced
 from tests.node.users import grant, listed, token_of, write_users
-
-EXAMPLE = README.parent / "config" / "three-nodes-tls.yaml"
+from tests.support.command_line import launched
+from tests.support.example_programs import EXAMPLE
 
 
 async def encrypted(clusters: Clusters, **settings: object) -> ClusterProcess:

@@ -14,7 +14,7 @@ from typing import Any
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, Event, NewEvent
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
-from integration.test_command_line import ALLSOURCE, allsource
+from tests.support.command_line import ALLSOURCE, allsource
 
 
 @asynccontextmanager

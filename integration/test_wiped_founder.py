@@ -6,8 +6,8 @@ import shutil
 
 from allsource.cli.control.processes import NodeProcess, node_command, until
 from integration.harness import PATIENCE_S, Clusters, append_body, ask, end, shell, wait_for
-from integration.test_members import file_of
 from tests.releases.builds import FORMAT_2, build_of, upgrade
+from tests.support.cluster_files import file_of
 
 
 async def test_a_wiped_founder_is_rejected_by_old_peers_and_replaced_with_its_one_node_file(

@@ -32,6 +32,7 @@ from scripts.import_graph import (
     names,
     where_of,
 )
+from tests.support.layers import PURE
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
@@ -89,49 +90,6 @@ NODES_ONLY = ("allsource.cluster.protocol.message_codec", "allsource.cluster.pro
 NEEDED_BY_A_CLIENT = frozenset({"msgpack", "msgspec", "zstandard"})
 """The only third-party dependencies that importing the client may load."""
 
-PURE = (
-    "allsource.cluster.budgets",
-    "allsource.cluster.consensus",
-    "allsource.cluster.membership",
-    "allsource.cluster.protocol",
-    "allsource.config.backends",
-    "allsource.config.compat",
-    "allsource.config.connection_string",
-    "allsource.config.schema",
-    "allsource.config.yaml_loader",
-    "allsource.cli.certs.issue",
-    "allsource.cli.certs.inspection",
-    "allsource.cli.users.edit",
-    "allsource.cli.users.grant_options",
-    "allsource.node.activity.failovers",
-    "allsource.node.activity.lag",
-    "allsource.node.activity.report",
-    "allsource.node.activity.timeline",
-    "allsource.node.activity.traffic",
-    "allsource.node.admission.accounts",
-    "allsource.node.admission.grants",
-    "allsource.node.admission.limits",
-    "allsource.node.admission.authorization",
-    "allsource.node.admission.users",
-    "allsource.node.admission.redaction",
-    "allsource.node.audit.rate_limit",
-    "allsource.node.audit.record",
-    "allsource.node.consumer_groups",
-    "allsource.node.http.timeouts",
-    "allsource.node.observe.histogram",
-    "allsource.storage.files.descriptors",
-    "allsource.storage.interface",
-    "allsource.storage.model",
-    "allsource.storage.postgres.overlay",
-    "allsource.storage.postgres.key_filter",
-    "allsource.storage.reading",
-    "allsource.storage.rocksdb.keys",
-    "allsource.typed.codecs",
-    "allsource.typed.errors",
-    "allsource.typed.registry",
-    "allsource.typed.upcasting",
-)
-"""Code that can be tested and simulated without a socket, a clock or randomness."""
 
 IMPURE = frozenset(
     {
@@ -355,3 +313,15 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     installed = ["env", f"PYTHONPATH={tmp_path / 'installed'}", sys.executable, "-c", line]
     found = subprocess.run(installed, capture_output=True, text=True, check=True).stdout
     assert found.startswith(str(tmp_path / "installed")), "an old module path works from the wheel"
+
+
+def test_nothing_imports_a_test_module() -> None:
+    """Shared helpers are in `tests/support`. The search is textual, to include the programs in strings."""
+    importing = re.compile(r"^ *(?:from|import) (?:tests|integration)\b.*[. ]test_\w+.*", re.MULTILINE)
+    imports = [
+        f"{path.relative_to(ROOT)}: {line}"
+        for folder in ("tests", "integration", "scripts")
+        for path in (ROOT / folder).rglob("*.py")
+        for line in importing.findall(path.read_text())
+    ]
+    assert imports == []

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from scripts.import_graph import ROOT, TOP_FOLDERS, folders, modules
 from tests.examples import fenced
-from tests.test_architecture import PURE
+from tests.support.layers import PURE
 
 MAP = fenced((ROOT / "ARCHITECTURE.md").read_text(), "")[0]
 _NAME = re.compile(r"(?<![\w/])([a-z_]+)/")

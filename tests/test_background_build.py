@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_scripts import Checkout
+from tests.support.checkout import Checkout
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux builds")
 

@@ -17,7 +17,7 @@ from allsource.client import Client, NewEvent
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import partition_of
 from allsource.storage.repository import EventStreamRepository, open_repository
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 STREAM = "order-1"
 NUMBER_MAX = 2**63 - 1

@@ -18,21 +18,19 @@ from msgspec.structs import replace
 from allsource import RetentionPolicy
 from allsource.cli.app import run
 from allsource.cli.backup import copying
-from allsource.cli.backup.archive import Archive, id_after
-from allsource.cli.backup.copying import take_backup
+from allsource.cli.backup.archive import id_after
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
-from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.node import backups
 from allsource.storage.files.directory import RESTORING, claim_existing
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable, WrongExpectedVersion
-from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.times import rfc3339
 from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.testing.node import MemoryNode
-from tests.node.test_cut import PARTITIONS, after_billing, config, running, trading
+from tests.support.backups import Site, events_of
+from tests.support.trading import PARTITIONS, after_billing, config, running, trading
 
 MARKER = "a-customer's-secret"
 
@@ -48,62 +46,6 @@ def _small_segments(monkeypatch):
     """One entry per page and per segment."""
     monkeypatch.setattr(backups, "PAGE_BYTES", 1)
     monkeypatch.setattr(copying, "SEGMENT_BYTES", 1)
-
-
-class Site:
-    """A running cluster, a destination for its backups, and the config file of a new cluster."""
-
-    def __init__(self, folder, capsys, nodes=1):
-        self.old, self.new = config(folder, "old", nodes), config(folder, "new", 1)
-        self.dest = folder / "dest"
-        self.archive = Archive(str(self.dest))
-        self._capsys = capsys
-
-    async def backup(self, *, full=False, progress=lambda events, share: None):
-        return await take_backup(
-            find_target(self.old, (), None, 30), self.archive, full=full, progress=progress
-        )
-
-    def command(self, *words):
-        """The exit status, and the JSON result or else the error."""
-        self._capsys.readouterr()
-        status = run([*map(str, words), "--json"])
-        said = self._capsys.readouterr()
-        return status, json.loads(said.out) if said.out else said.err
-
-    def restore(self, *options):
-        shutil.rmtree(self.new.parent / "n1", ignore_errors=True)
-        return self.command("restore", self.dest, "--into", self.new, *options)
-
-    async def restored(self, *options):
-        """The events of a cluster that is restored with these options."""
-        status, said = self.restore(*options)
-        assert status == 0, said
-        assert self.command("verify", "--data-dir", self.new.parent / "n1")[0] == 0
-        async with running(load_settings(self.new)) as nodes, nodes.client() as client:
-            return await events_of(client)
-
-    def files(self):
-        return {path: path.read_bytes() for path in self.dest.rglob("*") if path.is_file()}
-
-    async def fill(self, count, stream="s-{}"):
-        for number in range(count):
-            await self.client.append(stream.format(number), NewEvent.json("T", number))
-
-    def scavenge(self):
-        """Scavenge now, as if the deduplication window had passed."""
-        parts = self.nodes.running["n1"].parts
-        parts.participation.now.save_commits()
-        for partition in range(PARTITIONS):
-            bound = parts.participation.member.replica.commit_index(partition)
-            list(Scavenge(parts.storage, partition, bound, 1 << 61).steps())
-
-
-async def events_of(client):
-    found = [one async for one in client.scan() if not one.stream.startswith("$")]
-    return sorted(
-        (e.partition, e.position, e.stream, e.version, e.id, e.timestamp_us, e.data) for e in found
-    )
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 from allsource import NewEvent
 from allsource.testing.node import MemoryNode
-from tests.cli.test_cli_import import Commands, cli, event, lines
+from tests.support.imports import Commands, cli, event, lines
 
 __all__ = ["cli"]
 

@@ -12,7 +12,7 @@ from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
 from allsource.storage.model.append import append_part, with_time
 from allsource.testing.node import MemoryNode
-from tests.cli.test_cli_import import Commands, cli, event, lines
+from tests.support.imports import Commands, cli, event, lines
 
 __all__ = ["cli"]
 

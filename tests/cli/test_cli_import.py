@@ -20,37 +20,9 @@ from allsource.cli.transfer.source import text_of
 from allsource.client import EventBatch, InvalidRequest, NewEvent, Unavailable
 from allsource.node.http import json_bodies
 from allsource.testing.node import MemoryNode
+from tests.support.imports import Commands, cli, event, lines
 
-
-class Commands:
-    """Runs commands against one node."""
-
-    def __init__(self, node, directory, capsys):
-        self.node, self.file, self._capsys = node, directory / "events", capsys
-
-    def __call__(self, *arguments):
-        self.file.with_name("key").write_text(self.node.secret)
-        key = ["--secret-file", str(self.file.with_name("key"))]
-        status = run([*map(str, arguments), "--node", self.node.address, *key, "--timeout", "60"])
-        printed = self._capsys.readouterr()
-        return status, printed.out + printed.err
-
-    def load(self, text, *options):
-        self.file.write_bytes(text)
-        return self("import", self.file, *options)
-
-    def events(self, stream="s"):
-        with self.node.blocking_client() as client:
-            return [event for event in client.scan() if event.stream == stream]
-
-    def data(self, stream="s"):
-        return [event.json() for event in self.events(stream)]
-
-
-@pytest.fixture
-def cli(tmp_path, capsys):
-    with MemoryNode() as node:
-        yield Commands(node, tmp_path, capsys)
+__all__ = ["cli"]
 
 
 @pytest.fixture
@@ -62,14 +34,6 @@ def export(tmp_path, capsys, monkeypatch):
         client.append("other", NewEvent.json("T", 3))
         assert Commands(node, tmp_path, capsys)("export", tmp_path / "export")[0] == 0
     return (tmp_path / "export").read_bytes().splitlines(keepends=True)
-
-
-def lines(*objects):
-    return "".join(json.dumps(one) + "\n" for one in objects).encode()
-
-
-def event(data, stream="s", **more):
-    return {"stream": stream, "type": "T", "data": data, **more}
 
 
 # -- exports

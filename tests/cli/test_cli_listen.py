@@ -17,7 +17,7 @@ from allsource.cli.control.scratch import copy_config
 from allsource.config.load import load_settings
 from allsource.config.network_exposure import reachable_nodes
 from allsource.node import daemon
-from tests.config.test_listening import file_of
+from tests.support.config_files import file_of
 
 
 def written(directory, *nodes, **top):

@@ -9,8 +9,8 @@ import pytest
 from allsource.cli.transfer import export, parquet
 from allsource.client import BINARY, NewEvent
 from allsource.testing.node import MemoryNode
-from tests.cli.test_cli_import import Commands, cli
 from tests.examples import commands, fenced, page
+from tests.support.imports import Commands, cli
 
 __all__ = ["cli"]
 

@@ -17,8 +17,8 @@ from allsource.cli.app import run
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, DirectoryInUse
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.cli.test_cli_restore import checkpoint, write_file
-from tests.storage.rocksdb.test_rocksdb import biggest_table, flip, flushed, open_rocks
+from tests.support.checkpoints import checkpoint, write_file
+from tests.support.rocksdb import biggest_table, flip, flushed, open_rocks
 
 
 def state(path: Path) -> dict[Path, tuple[int, bytes]]:

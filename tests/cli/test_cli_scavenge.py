@@ -24,7 +24,7 @@ from allsource.node.replica.scavenger import Scavenger
 from allsource.storage.model.errors import UpgradeRequired
 from allsource.storage.model.events import BINARY
 from tests.node.members import streams_in
-from tests.node.test_daemon import Nodes
+from tests.support.nodes import Nodes
 from tests.waiting import until
 
 MARKER = "q8Zr1Lw5Xc7Vb3Nm"

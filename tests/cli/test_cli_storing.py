@@ -15,7 +15,7 @@ from allsource.cli.transfer.selection import EndPositions
 from allsource.cli.transfer.storing import Storing, StreamMismatch, appends_of
 from allsource.client import Client, EventIdConflict, NewEvent
 from allsource.storage.model.subscriptions import selection_of
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from allsource.cli.transfer.selection import start_of
 from allsource.cli.transfer.tail import Begin, Tail, shown_as
 from allsource.client import Event, InvalidRequest, NewEvent, NotFound
 from allsource.storage.model.subscriptions import selection_of
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 CONFIG = Path(__file__).parents[2] / DEFAULT_CONFIG
 

@@ -11,6 +11,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.subscriptions import Selection, Span, Track
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.nodes import until_caught_up
 
 SELECTIONS = [{"stream": "a{t}"}, {"tag": "t"}, {"prefix": "a"}, {"partition": 0}, {}, {"types": ["E"]}]
 
@@ -29,19 +30,6 @@ async def client(node):
 
 async def fill(client, stream, count):
     await client.append(stream, [NewEvent.json("E", {"n": n}) for n in range(count)])
-
-
-async def until_caught_up(subscription):
-    """The events and the number of deleted events up to the current end."""
-    events, deleted = [], 0
-    async with asyncio.timeout(30):
-        async for batch in subscription.batches():
-            found, _, caught_up = batch
-            events += found
-            deleted += batch.deleted
-            if caught_up:
-                break
-    return events, deleted
 
 
 async def followed(client, **options):

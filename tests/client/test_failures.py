@@ -31,7 +31,6 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ChunkSlice,
-    DescribeCluster,
     PartitionPage,
     ReadStream,
 )
@@ -40,29 +39,13 @@ from allsource.storage.model.errors import NotOwner, Overloaded, ShuttingDown
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.partition import partition_of
 from tests.client.fake_node import SECRET, FakeCluster, FakeNode
+from tests.support.refusals import refuse_with, swallow
 from tests.toy_service import ToyService
 from tests.waiting import DEADLINE_S, until
 
 
 def event() -> NewEvent:
     return NewEvent.json("T", 1)
-
-
-def refuse_with(error: Any) -> Any:
-    """A behaviour that responds to appends with an error, and serves the map as usual."""
-    return lambda request, reply: ToyService.PASS if isinstance(request, DescribeCluster) else error
-
-
-def swallow(held: list[Any]) -> Any:
-    """A behaviour that stores requests in `held` without responding, except requests for the map."""
-
-    def meet(request: Any, reply: Any) -> Any:
-        if isinstance(request, DescribeCluster):
-            return ToyService.PASS
-        held.append((request, reply))
-        return ToyService.SWALLOW
-
-    return meet
 
 
 def appends(node: FakeNode) -> list[AppendRequest]:

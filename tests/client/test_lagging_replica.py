@@ -9,9 +9,8 @@ import structlog
 from allsource import NewEvent
 from allsource.node.replica.driver import Driver
 from allsource.storage.model.partition import partition_of
-from tests.client.test_deleted_events import until_caught_up
-from tests.node.http.test_deleted_subscriptions import messages
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.followers import messages
+from tests.support.nodes import Nodes, settings_in, until_caught_up
 
 STREAM = "customer-{7}"
 

@@ -29,7 +29,7 @@ from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import partition_of_tag
 from tests.cluster.live import Caller, hang_up
 from tests.cluster.protocol.wire_samples import zstd_that_claims
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 __all__ = ["hang_up"]
 pytestmark = pytest.mark.usefixtures("hang_up")

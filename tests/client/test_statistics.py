@@ -11,7 +11,7 @@ from allsource.client import Client, InvalidRequest, NewEvent, Unavailable, Unre
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, StatsPage, StreamsPage
 from allsource.storage.model.partition import partition_of
 from tests.client.fake_node import FakeCluster
-from tests.client.test_failures import refuse_with, swallow
+from tests.support.refusals import refuse_with, swallow
 from tests.toy_service import START_US
 
 NAMES = sorted([f"order-{number}" for number in range(40)] + ["user-é", "user-z", "a"], key=str.encode)

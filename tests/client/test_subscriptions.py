@@ -14,7 +14,7 @@ import structlog
 from allsource.client import Client, Event, NewEvent
 from allsource.client import feed as following
 from allsource.storage.subscriptions.subscription import Subscription
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 PATIENCE_S = 60.0
 

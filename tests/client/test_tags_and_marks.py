@@ -24,7 +24,7 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.storage.model.chunks import PLAIN, ZSTD, unpack_chunk
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from tests.client.fake_node import SECRET, FakeCluster
-from tests.client.test_failures import refuse_with, swallow
+from tests.support.refusals import refuse_with, swallow
 from tests.waiting import until
 
 T = partition_of_tag("t")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from allsource.config.describe import describe
@@ -15,14 +13,7 @@ from allsource.config.listening import (
     nodes_named,
 )
 from allsource.config.network_exposure import exposure_of
-
-
-def file_of(*nodes, **top):
-    listed = [
-        {"id": f"n{i}", "host": "db", "port": 7100 + i, "http_port": 8100 + i, **node}
-        for i, node in enumerate(nodes, 1)
-    ]
-    return json.dumps({"cluster_name": "c", "secret": "correct horse", **top, "nodes": listed})
+from tests.support.config_files import file_of
 
 
 @pytest.mark.parametrize(

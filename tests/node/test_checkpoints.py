@@ -24,7 +24,7 @@ from allsource.storage.model.errors import CheckpointsUnsupported, DiskFull, For
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.repository import RocksDBEventStreamRepository
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 from tests.waiting import block_calls, until
 
 

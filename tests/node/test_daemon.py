@@ -8,8 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,19 +23,17 @@ from allsource.cli.app import USAGE
 from allsource.cli.control.ports import free_ports
 from allsource.cli.targets import connect
 from allsource.cli.web import web_of
-from allsource.client import Client
 from allsource.client.addresses import members_in
 from allsource.cluster.budgets.time_slices import SHARED_US
 from allsource.cluster.membership.addresses import AddressBook
 from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.config.load import load_settings
-from allsource.config.schema import NodeSettings, Settings, StorageSettings
+from allsource.config.schema import NodeSettings, Settings
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.daemon import (
     EXIT_OK,
     EXIT_SETTINGS,
     SWITCH_INTERVAL_S,
-    Node,
     _Signals,
     run_node,
     start_node,
@@ -46,77 +43,11 @@ from allsource.storage.model.errors import AllsourceError, NoOwner, StorageFault
 from allsource.storage.model.events import NewEvent
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.cluster.live import Route
-from tests.node.members import settings_for, streams_in, until
+from tests.node.members import streams_in, until
 from tests.node.users import write_users
+from tests.support.nodes import Nodes, _quiet, settings_in
 
-DEADLINE_S = 60.0
-"""Wall-clock time limit, enough for three complete in-process nodes on a busy machine."""
-
-
-def settings_in(directory: Path, nodes: int, **others: Any) -> Settings:
-    ports = free_ports(2 * nodes)
-    return replace(
-        settings_for(nodes),
-        storage=StorageSettings(backend="rocksdb", write_buffer_bytes=1 << 20),
-        nodes=tuple(
-            NodeSettings(f"n{i}", "127.0.0.1", ports.pop(), ports.pop(), directory / f"n{i}")
-            for i in range(1, nodes + 1)
-        ),
-        **others,
-    )
-
-
-class Nodes:
-    """Nodes that run in this process."""
-
-    def __init__(self, settings: Settings) -> None:
-        self.settings = settings
-        self.running: dict[str, Node] = {}
-
-    async def start(self, *node_ids: str) -> None:
-        for node_id in node_ids or [node.id for node in self.settings.nodes]:
-            self.running[node_id] = await start_node(self.settings, node_id, structlog.get_logger())
-
-    async def stop(self, *node_ids: str) -> None:
-        for node_id in node_ids or list(self.running):
-            await self.running.pop(node_id).stop()
-
-    async def http(self, node_id: str, path: str, body: Any = None) -> tuple[int, Any]:
-        node = self.settings.node(node_id)
-        url = f"http://127.0.0.1:{node.http_port}{path}"
-        async with (
-            aiohttp.ClientSession() as session,
-            session.request("POST" if body else "GET", url, json=body) as answer,
-        ):
-            return answer.status, await answer.json()
-
-    async def ready(self, *node_ids: str) -> None:
-        for node_id in node_ids or list(self.running):
-            end = time.monotonic() + DEADLINE_S
-            while (await self.http(node_id, "/health/ready"))[0] != 200:
-                assert time.monotonic() < end, await self.http(node_id, "/health/ready")
-                await asyncio.sleep(0.01)
-
-    async def shows(self, node_id: str, condition: Callable[[dict[str, Any]], bool]) -> None:
-        """Wait until the node's cluster status meets the condition."""
-        end = time.monotonic() + DEADLINE_S
-        while not condition(view := (await self.http(node_id, "/v1/cluster"))[1]):
-            assert time.monotonic() < end, view
-            await asyncio.sleep(0.01)
-
-    def client(self, *node_ids: str) -> Client:
-        chosen = [self.settings.node(node_id) for node_id in node_ids] or list(self.settings.nodes)
-        return Client.connect(
-            [f"{node.host}:{node.port}" for node in chosen],
-            secret=self.settings.client_secret,
-            timeout_s=10,
-        )
-
-
-@pytest.fixture(autouse=True)
-def _quiet() -> None:
-    """Discard the nodes' logs: pytest closes its capture before the last node stops."""
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+__all__ = ["_quiet"]
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import OutcomeUnknown
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.partition import partition_of_tag
-from tests.node.test_daemon import settings_in
+from tests.support.nodes import settings_in
 
 TURN_S_MAX = 0.25
 """A node may be silent for twice this long (the suspicion timeout) before failover."""

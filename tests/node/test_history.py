@@ -24,8 +24,8 @@ from allsource.node.replica import assembly
 from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.subscriptions import Selection, read_cursor, write_cursor
 from allsource.storage.repository import RocksDBEventStreamRepository
-from tests.client.consuming.test_consumers import Running
-from tests.node.test_daemon import Nodes
+from tests.support.consumers import Running
+from tests.support.nodes import Nodes
 from tests.waiting import until
 
 STREAM, OTHER = "order-{t}", "other"

@@ -12,7 +12,7 @@ import pytest
 from allsource.config.schema import Limits, StorageSettings
 from allsource.node.daemon import Node
 from allsource.storage.model.events import BINARY, NewEvent
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 MIB = 1 << 20
 LIMITS = Limits(

@@ -19,7 +19,7 @@ from allsource.node import loopback_watch
 from allsource.node.loopback_watch import loopback_hosts, warn_about_loopback
 from tests.addresses import names
 from tests.node.members import until
-from tests.node.test_daemon import Nodes, _quiet, settings_in
+from tests.support.nodes import Nodes, _quiet, settings_in
 
 __all__ = ["_quiet", "names"]
 

@@ -3,40 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import click
 import pytest
 import structlog
 
+from allsource.cli.control.ports import free_ports
 from allsource.cli.members.api import ClusterApi
 from allsource.client import NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import Endpoint
 from tests.node.members import until
-from tests.node.test_daemon import Nodes, free_ports, settings_in
+from tests.support.nodes import apply, running
 
 
 @pytest.fixture(autouse=True)
 def _quiet():
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-
-
-@asynccontextmanager
-async def running(directory, size):
-    """A cluster that has written its first map and one event."""
-    nodes = Nodes(settings_in(directory, size))
-    try:
-        await nodes.start()
-        await nodes.ready()
-        for node_id in nodes.running:
-            await nodes.shows(node_id, lambda view: view["map_version"] == 1)
-        async with nodes.client() as client:
-            await client.append("before", [NewEvent.json("T", 1)])
-        yield nodes
-    finally:
-        await nodes.stop()
 
 
 def moved(settings, *node_ids):
@@ -57,21 +41,6 @@ async def restart(nodes, settings, *node_ids):
     await nodes.stop(*node_ids)
     nodes.settings = settings
     await nodes.start(*node_ids)
-
-
-async def apply(settings):
-    wanted = [
-        {"id": node.id, "host": node.host, "port": node.port, "http_port": node.http_port}
-        for node in settings.nodes
-    ]
-    async with ClusterApi(settings) as api:
-        version = (await api.map()).version
-        wish = {
-            "map_version": version,
-            "members": wanted,
-            "replication_factor": settings.replication_factor,
-        }
-        return await api.change("apply", wish)
 
 
 async def check_met(nodes):

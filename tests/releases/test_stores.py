@@ -34,7 +34,6 @@ from allsource.storage.postgres import format1
 from allsource.storage.postgres.driver import node_target
 from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.repository import open_repository
-from tests.node.test_daemon import Nodes, _quiet  # noqa: F401
 from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES, build_of
 from tests.releases.stores import (
     CLUSTERS,
@@ -47,6 +46,7 @@ from tests.releases.stores import (
     open_node,
     unpack,
 )
+from tests.support.nodes import Nodes, _quiet  # noqa: F401
 from tests.waiting import until
 
 _databases = count()

@@ -11,7 +11,7 @@ import structlog
 
 from allsource.repository import open_repository
 from allsource.storage.model.events import NewEvent
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 STREAMS = [f"s{number}" for number in range(7)]
 

@@ -28,9 +28,8 @@ from tests.storage.competing_writers import MANY, ONE, TASKS, THREADS, Competing
 from tests.storage.contract import PARTITIONS, RandomHistory
 from tests.storage.decision_contract import against_the_pure_decision
 from tests.storage.repository_contract import Clock, RandomRepository
-from tests.storage.test_memory import MemoryBackend
-from tests.storage.test_repository import MemoryRepositoryBackend
 from tests.structs import replace
+from tests.support.backends import MemoryBackend, MemoryRepositoryBackend
 
 SEEDS = range(6)
 

@@ -16,13 +16,13 @@ from random import Random
 import pytest
 
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.rocksdb import open_rocks
 
 WRITER = """
 import sys
 from pathlib import Path
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.rocksdb import open_rocks
 from allsource.storage.model.log import HardState, PartitionWrite
 
 path, durability = Path(sys.argv[1]), sys.argv[2]

@@ -2,43 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from random import Random
-
 import pytest
 
-from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark, Place
 from allsource.storage.model.log import PartitionWrite
-from tests.storage.contract import DROPPED, PARTITIONS, Backend, StorageContract
+from tests.storage.contract import Backend, StorageContract
 from tests.storage.logs import LogModel
 from tests.storage.scavenge_contract import ScavengeContract
-
-
-def die() -> None:
-    raise InterruptedError
-
-
-class MemoryBackend:
-    def open(self) -> MemoryStorage:
-        return MemoryStorage(cluster_id="c", node_id="n1", partition_count=PARTITIONS)
-
-    def crash(self, storage: MemoryStorage, random: Random) -> MemoryStorage:
-        storage.crash()
-        return storage
-
-    def crash_in_drop(self, storage: MemoryStorage, partition: int, random: Random) -> MemoryStorage:
-        if random.random() < 0.5:
-            storage.drop(partition, meta=DROPPED)
-        else:
-            sync, storage.sync = storage.sync, die  # type: ignore[method-assign]
-            with suppress(InterruptedError):
-                storage.drop(partition, meta=DROPPED)
-            storage.sync = sync  # type: ignore[method-assign]
-        return self.crash(storage, random)
-
-    def reopens(self) -> bool:
-        return False
+from tests.support.backends import MemoryBackend
 
 
 class TestMemoryContract(StorageContract, ScavengeContract):

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from allsource.config.schema import Limits
 from allsource.storage import repository
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_repository import LogRepository
@@ -37,7 +36,6 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_datetime
 from allsource.storage.open import open_storage
 from allsource.storage.repository import (
-    EventStreamRepository,
     InMemoryEventStreamRepository,
     RocksDBEventStreamRepository,
     open_repository,
@@ -45,44 +43,9 @@ from allsource.storage.repository import (
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.examples import literal, replaced
-from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
-from tests.storage.rocksdb.test_rocksdb import copy_while_open, open_rocks
+from tests.storage.repository_contract import RepositoryBackend, RepositoryContract, new
+from tests.support.backends import MemoryRepositoryBackend, RocksRepositoryBackend
 from tests.waiting import DEADLINE_S, block_calls
-
-
-class MemoryRepositoryBackend:
-    def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
-        made = InMemoryEventStreamRepository(limits=limits)
-        made._clock_us = clock or made._clock_us
-        return made
-
-    async def kill(self, events: EventStreamRepository) -> EventStreamRepository | None:
-        return None
-
-    def reopens(self) -> bool:
-        return False
-
-
-class RocksRepositoryBackend:
-    def __init__(self, root: Path) -> None:
-        self._paths = (root / f"data{n}" for n in count())
-        self._path = next(self._paths)
-
-    def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
-        made = LogRepository(lambda: open_rocks(self._path, partition_count=32), limits=limits)
-        made._clock_us = clock or made._clock_us
-        return made
-
-    async def kill(self, events: EventStreamRepository) -> EventStreamRepository | None:
-        left = next(self._paths)
-        assert isinstance(events, LogRepository)
-        assert isinstance(events._opened, RocksStorage)
-        copy_while_open(events._opened, self._path, left)
-        self._path = left
-        return self.make()
-
-    def reopens(self) -> bool:
-        return True
 
 
 class TestMemoryRepository(RepositoryContract):

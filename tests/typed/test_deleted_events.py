@@ -13,8 +13,8 @@ from allsource.client import (
     WrongExpectedVersion,
 )
 from allsource.typed import ErasedEvent, Loaded, Snapshots, Typed, bases
+from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
-from tests.typed.test_snapshots import Sum, counting
 
 PAID = [OrderPaid(amount) for amount in (1, 2, 4, 8)]
 

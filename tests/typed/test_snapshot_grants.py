@@ -8,8 +8,8 @@ from allsource.client import AccessDenied, Client
 from allsource.testing.node import MemoryNode
 from allsource.typed import Loaded, Snapshots, Typed
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
-from tests.typed.test_snapshots import Sum, counting
 from tests.waiting import until
 
 APPEND = [grant("append", streams="order-*"), grant("append", tags="c7")]

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 import pydantic
@@ -16,39 +15,13 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.repository import open_repository
 from allsource.typed import Loaded, Snapshots, Typed
 from allsource.typed.bases import Base, append
+from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderEvent, OrderPaid, order_types
-
-
-@dataclass(frozen=True)
-class Sum:
-    paid: int = 0
-
-    def after(self, event: OrderEvent) -> Sum:
-        return replace(self, paid=self.paid + event.amount) if isinstance(event, OrderPaid) else self
 
 
 @pytest.fixture
 def orders(base: Base) -> Typed[OrderEvent]:
     return Typed(base, order_types())
-
-
-@contextmanager
-def counting(events: Typed[OrderEvent]) -> Iterator[list[int]]:
-    """Collects the amounts of the events that are decoded within the block."""
-    seen: list[int] = []
-    original = events.types.to_value
-
-    def to_value(event: NewEvent) -> OrderEvent:
-        value = original(event)
-        assert isinstance(value, OrderPaid)
-        seen.append(value.amount)
-        return value
-
-    events.types.to_value = to_value  # type: ignore[assignment,method-assign]
-    try:
-        yield seen
-    finally:
-        del events.types.to_value
 
 
 @pytest.mark.parametrize("stream", ["order-1", "{tag}order", "x" * 128])

@@ -7,7 +7,7 @@ import asyncio
 import sqlite3
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,6 @@ from allsource.client import (
     Mark,
     NewEvent,
     OutcomeUnknown,
-    ParkedEvent,
     PartitionLost,
     SqliteTable,
     Unavailable,
@@ -38,7 +37,8 @@ from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.consumers import Running, until_parked
+from tests.support.nodes import Nodes, settings_in
 from tests.waiting import until
 
 SOON = Backoff(attempts=3, first_s=0.001, most_s=0.001)
@@ -62,30 +62,6 @@ async def client(nodes: Nodes) -> AsyncIterator[Client]:
         yield client
 
 
-class Running:
-    """Consumers that run in the background and stop when the test ends."""
-
-    def __init__(self) -> None:
-        self._stack = AsyncExitStack()
-
-    async def __aenter__(self) -> Running:
-        return self
-
-    async def __aexit__(self, *ended: object) -> None:
-        await self._stack.aclose()
-
-    def start(self, consumer: Consumer[Any]) -> asyncio.Task[None]:
-        task = asyncio.create_task(consumer.run())
-
-        async def end() -> None:
-            task.cancel()
-            with suppress(asyncio.CancelledError, HandlerFailed):
-                await task
-
-        self._stack.push_async_callback(end)
-        return task
-
-
 async def append(client: Client, numbers: range, streams: int = 5) -> None:
     for number in numbers:
         await client.append(f"s{number % streams}", NewEvent.json("T", number))
@@ -99,16 +75,6 @@ def in_order(handled: list[Event]) -> bool:
             return False
         newest[event.stream] = max(newest[event.stream], event.version)
     return True
-
-
-async def until_parked(client: Client, *versions: int) -> list[ParkedEvent]:
-    """Wait until exactly these versions are parked, and return the parked events."""
-    async with asyncio.timeout(60):
-        while True:
-            parked = await client.group("g").parked()
-            if [one.version for one in parked] == list(versions):
-                return parked
-            await asyncio.sleep(0.01)
 
 
 async def test_every_event_is_handled_once_and_in_order(client: Client) -> None:

@@ -11,7 +11,7 @@ from allsource.client import Backoff, EventIdConflict, NewEvent, WrongExpectedVe
 from allsource.storage.model.append import STREAMS_MAX
 from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.testing.node import MemoryNode
-from tests.client.consuming.test_consumers import Running
+from tests.support.consumers import Running
 from tests.waiting import until
 
 

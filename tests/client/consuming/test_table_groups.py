@@ -18,8 +18,8 @@ from allsource.client import (
 from allsource.client.consuming import consumer
 from allsource.client.consuming.parking import Parking
 from allsource.testing.node import MemoryNode
-from tests.client.consuming.test_consumers import Running, until_parked
 from tests.storage.postgres_server import PostgresServer
+from tests.support.consumers import Running, until_parked
 from tests.waiting import DEADLINE_S, until
 
 

@@ -14,7 +14,7 @@ from allsource.cluster.budgets.request_inbox import Batch, Payload, RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.requests import DescribeCluster, Pong, ReadStream, Request
-from tests.cluster.budgets.test_request_inbox import Connection, frame
+from tests.support.request_inbox import Connection, frame
 
 
 class Node:

@@ -18,8 +18,8 @@ from allsource.cluster.consensus.messages import (
     Ready,
     size_of,
 )
-from tests.cluster.consensus.test_flow import Node
 from tests.storage.logs import part
+from tests.support.flow import Node
 
 GROUPS, ENTRIES, SIZE = 16, 250, 32_000
 STEP_US = 1_000

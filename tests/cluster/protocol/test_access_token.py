@@ -24,8 +24,8 @@ from allsource.cluster.protocol.handshake import (
 from allsource.cluster.protocol.handshake_frames import NONCE_BYTES, ProofBody, Transcript
 from allsource.cluster.protocol.payload import unpack
 from allsource.cluster.protocol.user_proof import CERTIFICATE, TOKENS_MAX
-from tests.cluster.protocol.test_handshake import frames, refused
 from tests.cluster.protocol.wire_samples import CLIENT_SECRET, NONCE_1, NONCE_2, SECRET, acceptor
+from tests.support.handshakes import frames, refused
 
 NAMES = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", fullmatch=True)
 

@@ -17,7 +17,7 @@ from allsource.cluster.transport.server import Server
 from tests.cluster.certificates import CertificateAuthorities
 from tests.cluster.live import Caller, Recorder, ended, serve, until
 from tests.cluster.protocol.wire_samples import client, dialler
-from tests.cluster.transport.test_tls import certificates, connect_raw, forged, rejection_reason
+from tests.support.tls import certificates, connect_raw, forged, rejection_reason
 
 pytestmark = pytest.mark.usefixtures("hang_up")
 

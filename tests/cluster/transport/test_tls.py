@@ -21,13 +21,12 @@ from allsource.cluster.transport.certificates import (
     BadCertificates,
     CertificateFiles,
     NodeCertificates,
-    read_contexts,
 )
 from allsource.cluster.transport.peers import PeerLinks
-from allsource.cluster.transport.server import Server
 from tests.cluster.certificates import CLUSTER, EXPIRED, CertificateAuthorities
 from tests.cluster.live import Caller, Recorder, ended, serve, until
 from tests.cluster.protocol.wire_samples import client, dialler
+from tests.support.tls import certificates, connect_raw, forged, rejection_reason
 
 pytestmark = pytest.mark.usefixtures("hang_up")
 
@@ -35,22 +34,6 @@ pytestmark = pytest.mark.usefixtures("hang_up")
 @pytest.fixture
 def authorities(tmp_path: Path) -> CertificateAuthorities:
     return CertificateAuthorities(tmp_path / "papers")
-
-
-def certificates(
-    files: CertificateFiles, clock: Callable[[], float] = lambda: 0.0, node: str = ""
-) -> NodeCertificates:
-    """The TLS certificates of the node that the certificate names, unless another node is given."""
-    return NodeCertificates(
-        files, CertificateSubject(CLUSTER, "node", node or files.cert.stem), clock=clock
-    )
-
-
-def forged(monkeypatch: pytest.MonkeyPatch, files: CertificateFiles) -> NodeCertificates:
-    """A node that presents any certificate, even one with which a real node would not start."""
-    with monkeypatch.context() as patch:
-        patch.setattr(NodeCertificates, "_read", lambda self: read_contexts(self._files))
-        return certificates(files)
 
 
 @asynccontextmanager
@@ -96,10 +79,6 @@ async def test_a_slow_tls_handshake_succeeds_after_dead_addresses(
     finally:
         await links.close()
         await running.close()
-
-
-def rejection_reason(told: Recorder) -> str | None:
-    return next((news[2] for news in told.news if news[0] == "refused"), None)
 
 
 async def refusal(server: NodeCertificates | None, dials: NodeCertificates | None) -> str | None:
@@ -254,10 +233,6 @@ def test_an_invalid_file_gives_a_specific_error(authorities: CertificateAuthorit
 
 
 # unauthenticated connections
-
-
-async def connect_raw(server: Server) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    return await asyncio.open_connection("127.0.0.1", server.port)
 
 
 async def test_pending_handshakes_evict_only_each_other(authorities: CertificateAuthorities) -> None:

@@ -19,11 +19,11 @@ from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.metrics import QUERY
-from tests.node.admission.test_matrix import bearer, watcher
 from tests.node.appends import append, events
-from tests.node.http.test_openapi import closed
 from tests.node.members import Cluster, streams_in, until
 from tests.node.users import token_of
+from tests.support.http_app import closed
+from tests.support.tokens import bearer, watcher
 from tests.toy_service import ToyService
 
 PATH = "/v1/cluster/activity"

@@ -18,8 +18,8 @@ from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
 from allsource.node.daemon import start_node
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
-from tests.node.test_daemon import settings_in
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.nodes import settings_in
 from tests.waiting import until
 
 ORDERS = [grant("read", "append", streams="order-*")]

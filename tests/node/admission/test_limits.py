@@ -35,8 +35,8 @@ from allsource.node.admission.users import User
 from allsource.storage.model.append import append_part
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, Overloaded
-from tests.node.test_daemon import Nodes, settings_in
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.nodes import Nodes, settings_in
 from tests.waiting import until
 
 GRANTS = (grant("read", "append"), grant("ops"))

@@ -31,13 +31,11 @@ from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
 from allsource.storage.model.errors import AccessDenied, AllsourceError
 from tests.node.admission.matrix import REQUESTS, ROUTES, USERS, Route, Row
-from tests.node.http.test_http_reference import StubScavenging, _Backups, _Checkpoints
-from tests.node.users import listed, token_of, write_users
+from tests.node.users import token_of
+from tests.support.http_app import StubBackups, StubCheckpoints, StubScavenging
+from tests.support.tokens import CLIENT_KEY, KEY, bearer, watcher
 from tests.toy_service import ToyService
 from tests.waiting import until
-
-KEY, CLIENT_KEY = "the nodes' key", "the clients' key"
-
 
 # -- the matrix is complete
 
@@ -126,12 +124,6 @@ def test_a_removed_user_may_do_nothing() -> None:
 # -- HTTP
 
 
-def watcher(directory: Path) -> UsersWatcher:
-    """A `UsersWatcher` with all the users of the matrix."""
-    file = write_users(directory / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
-    return UsersWatcher(file, Audit(structlog.get_logger()))
-
-
 def http_app(
     directory: Path,
     users: UsersWatcher | None = None,
@@ -147,9 +139,9 @@ def http_app(
         limits=Limits(),
         metrics_render=lambda: (b"", "text/plain"),
         readiness=list,
-        checkpoints=_Checkpoints(),
+        checkpoints=StubCheckpoints(),
         scavenging=StubScavenging(),
-        backups=_Backups(),
+        backups=StubBackups(),
         secrets=(KEY,),
         callers=Callers(users or watcher(directory), (CLIENT_KEY, ""), (KEY,), audit),
         admission=admission,
@@ -172,10 +164,6 @@ async def status(http: TestClient[Any, Any], row: Route, headers: dict[str, str]
         assert (answer.headers.get("WWW-Authenticate") == "Bearer") == (answer.status == 401)
     answer.close()
     return answer.status
-
-
-def bearer(token: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {token}"}
 
 
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")

@@ -21,8 +21,8 @@ from allsource.config.schema import AuthSettings, TlsSettings
 from allsource.node.daemon import Node, start_node
 from allsource.node.observe.insecure_callers import SOURCES_MAX, InsecureCallers
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
-from tests.node.test_daemon import settings_in
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.nodes import settings_in
 from tests.waiting import until
 
 APPEND = {"expected_version": "any", "events": [{"type": "T", "data": 1}]}

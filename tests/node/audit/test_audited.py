@@ -13,8 +13,8 @@ import structlog
 
 from allsource.client import AccessDenied, Client, ConnectionRefused, InvalidRequest, NewEvent
 from allsource.testing.node import MemoryNode
-from tests.node.test_daemon import Nodes, settings_in
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.nodes import Nodes, settings_in
 
 AUDIT = "/v1/streams/$audit/events"
 PATIENCE_S = 60.0

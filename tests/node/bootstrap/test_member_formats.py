@@ -15,7 +15,7 @@ from allsource.cluster.protocol.log_formats import Report, read_reports
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.storage.model.identity import Identity
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 MEMBERS = (
     *(Member(f"n{number}", "127.0.0.1", number, number, replica_id=f"r{number}") for number in (1, 2, 3)),

@@ -25,9 +25,9 @@ from allsource.repository.cluster import ClusterRepository
 from allsource.storage.model.errors import ForeignDirectory, Unavailable
 from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
-from tests.node.test_daemon import DEADLINE_S, Nodes, _quiet, settings_in  # noqa: F401
 from tests.releases.builds import RELEASES
 from tests.releases.stores import CLUSTERS, SETTINGS, unpack
+from tests.support.nodes import DEADLINE_S, Nodes, _quiet, settings_in  # noqa: F401
 
 APPEND = {"expected_version": "any", "events": [{"type": "T", "data": 1}]}
 

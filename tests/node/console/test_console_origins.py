@@ -15,10 +15,9 @@ from allsource.node.console.site import ConsoleSite
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
-from tests.node.admission.test_matrix import bearer, watcher
-from tests.node.test_daemon import Nodes, settings_in
-from tests.node.test_moved_nodes import apply, running
 from tests.node.users import token_of
+from tests.support.nodes import Nodes, apply, running, settings_in
+from tests.support.tokens import bearer, watcher
 from tests.toy_service import ToyService
 
 MEMBERS = [("127.0.0.1", 8101), ("N2.internal", 8102)]

@@ -14,7 +14,7 @@ from allsource.node.http.callers import Callers
 from allsource.node.http.proxies import Proxies
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.insecure_callers import InsecureCallers
-from tests.node.admission.test_matrix import watcher
+from tests.support.tokens import watcher
 from tests.toy_service import ToyService
 
 FILES = {

@@ -13,7 +13,7 @@ import pytest
 from yarl import URL
 
 from allsource.node.http.openapi import asyncapi
-from tests.node.http.test_http_subscriptions import append, http, node
+from tests.support.followers import append, http, node
 
 __all__ = ["http", "node"]
 PAGE = asyncapi.document(8)

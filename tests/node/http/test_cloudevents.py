@@ -26,7 +26,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event
 from tests.json_values import JSON_VALUES
 from tests.memory import at_most
-from tests.node.http.test_http_reference import http_app
+from tests.support.http_app import http_app
 
 Http = TestClient[Any, Any]
 MIB = 1 << 20

@@ -15,7 +15,7 @@ from allsource.client import NewEvent
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED, event_id
 from allsource.node.http.cloudevents.outgoing import cloud_event
 from allsource.storage.model.events import BINARY, JSON, Event
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 EVENT = {"specversion": "1.0", "id": "1", "source": "/s", "type": "T"}
 TRACES = [

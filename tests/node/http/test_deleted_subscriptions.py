@@ -8,7 +8,7 @@ import pytest
 
 from allsource import NewEvent
 from allsource.testing.node import MemoryNode
-from tests.node.http.test_http_subscriptions import Follower
+from tests.support.followers import messages
 
 
 @pytest.fixture
@@ -20,18 +20,6 @@ async def http():
             await client.delete("b")
             await client.erase("c", [1])
             yield session
-
-
-async def messages(http, **query):
-    """The messages up to `caught-up` or `end`."""
-    found = []
-    async with http.get("/v1/subscribe", params=query) as answer:
-        assert answer.status == 200, await answer.text()
-        follower = Follower(answer)
-        while not found or found[-1].kind not in ("caught-up", "end"):
-            if (message := await follower.next()).kind:
-                found.append(message)
-    return found
 
 
 async def test_a_message_takes_the_place_of_the_deleted_events(http):

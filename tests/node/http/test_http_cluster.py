@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import msgpack
@@ -11,58 +11,18 @@ import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
-from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.config.admin_key import SIGNATURE_HEADER, signature, signed_headers
-from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
 from allsource.node.http.cluster import CHANGE_BYTES_MAX, Change
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.errors import InvalidRequest, MapChanged
-from tests.node.members import settings_for
-from tests.toy_service import ToyService
+from tests.support.cluster_routes import SECRET, ToyController, http_app
 
 Http = TestClient[Any, Any]
-SECRET = "the nodes' key"
-
-
-class ToyController:
-    """A controller that changes an in-memory cluster map."""
-
-    def __init__(self) -> None:
-        self.map = founding_map(settings_for(3, partitions=32))
-        self.down: set[str] = set()
-        self.needed: set[str] = set()
-
-    def living(self) -> set[str]:
-        return {member.id for member in self.map.members} - self.down
-
-    async def do_without(self, node: str) -> None:
-        if node in self.needed:
-            raise InvalidRequest(f"{node} is needed still")
-
-    async def change(self, make: Change, expected: int | None = None) -> ClusterMap:
-        if expected not in (None, self.map.version):
-            raise MapChanged("the map has changed", map_version=self.map.version)
-        self.map = make(self.map)
-        return self.map
 
 
 @pytest.fixture
 def controller() -> ToyController:
     return ToyController()
-
-
-def http_app(controller: Callable[[], ToyController | None], audit: Audit | None = None) -> Any:
-    return make_app(
-        ToyService(),
-        limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        secrets=(SECRET,),
-        controller=controller,
-        audit=audit,
-    )
 
 
 @pytest.fixture

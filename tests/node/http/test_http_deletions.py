@@ -18,8 +18,8 @@ from allsource.node.audit.rate_limit import AT_ONCE
 from allsource.storage.model.deletions import TYPES, deletion
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import deletions_stream, partition_of
-from tests.node.test_daemon import Nodes, settings_in
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.nodes import Nodes, settings_in
 
 USERS = {
     "ada": [grant("read", "append", "delete")],

@@ -15,8 +15,8 @@ from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.model import groups
 from allsource.storage.model.errors import NoOwner
 from allsource.testing.node import MemoryNode
-from tests.client.consuming.test_consumers import Running
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.consumers import Running
 from tests.waiting import DEADLINE_S, until
 
 PARTITIONS = 4

@@ -11,9 +11,9 @@ from allsource.config.schema import Limits
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
-from tests.node.admission.test_matrix import CLIENT_KEY, KEY, bearer, watcher
-from tests.node.http.test_http_reference import StubScavenging
 from tests.node.users import token_of
+from tests.support.http_app import StubScavenging
+from tests.support.tokens import CLIENT_KEY, KEY, bearer, watcher
 from tests.toy_service import ToyService
 
 EVERYTHING = {"streams": ["*"], "tags": ["*"], "groups": ["*"]}

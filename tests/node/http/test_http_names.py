@@ -10,8 +10,8 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.client import InvalidRequest, NewEvent
-from tests.node.http.test_http_reference import http_app
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.http_app import http_app
+from tests.support.nodes import Nodes, settings_in
 
 BODY = {"events": [{"type": "T", "data": 1}]}
 

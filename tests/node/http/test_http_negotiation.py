@@ -7,7 +7,7 @@ import json
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from tests.node.http.test_http_reference import http_app
+from tests.support.http_app import http_app
 
 JSON, MSGPACK, BATCH = "application/json", "application/msgpack", "application/cloudevents-batch+json"
 URL = "/v1/streams/s/events"

@@ -15,7 +15,7 @@ from allsource.config.values import Networks
 from allsource.node.http.app import make_app
 from allsource.node.http.guards import Hosts
 from allsource.node.http.proxies import Proxies
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 from tests.toy_service import ToyService
 
 PUBLIC = "https://events.example.org/store"

@@ -13,14 +13,11 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import allsource.node.daemon  # loads every error that a node can raise
 from allsource.cluster.protocol.requests import TYPES_MAX
-from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
-from allsource.node.http.backups import LogPage
 from allsource.node.http.errors import status_of
 from allsource.node.http.streams import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
 from tests.examples import http_reference, page
-from tests.toy_service import ToyService
+from tests.support.http_app import http_app
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = http_reference()
@@ -46,53 +43,6 @@ LEFT_OUT = (
     "unreadable_answer",
 )
 """Codes of errors that end a node's start, a client's call or consumer, or a peer's connection."""
-
-
-class _Checkpoints:
-    """A stub that holds no checkpoints, but enables their routes."""
-
-    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
-        return {"commit_indexes": []}
-
-    async def make(self, name: str, cut: object) -> dict[str, Any]:
-        return {"name": name}
-
-    async def listed(self) -> dict[str, Any]:
-        return {"checkpoints": []}
-
-    async def remove(self, name: str) -> dict[str, Any]:
-        return {"name": name}
-
-
-class _Backups(_Checkpoints):
-    """A stub with empty logs, which enables the backup routes."""
-
-    def page(self, partition: int, first: int, last: int) -> LogPage:
-        return LogPage([], 0, (), 0)
-
-    def completed(self, age_s: float) -> None: ...
-
-
-class StubScavenging:
-    """A stub that scavenges nothing, but enables the routes."""
-
-    async def start(self) -> dict[str, Any]:
-        return {}
-
-    report = start
-
-
-def http_app() -> Any:
-    return make_app(
-        ToyService(),
-        limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        checkpoints=_Checkpoints(),
-        scavenging=StubScavenging(),
-        backups=_Backups(),
-        secrets=("the nodes' key",),
-    )
 
 
 @pytest.fixture

@@ -5,86 +5,26 @@ end.
 from __future__ import annotations
 
 import asyncio
-import json
 import socket
-from collections.abc import AsyncIterator
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import aiohttp
 import pytest
-import structlog
 
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.subscriptions import feed, transports
 from allsource.node.http.subscriptions import subscribe as module
 from allsource.storage.model.partition import partition_of
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.followers import PATIENCE_S, Follower, append, http, node
+from tests.support.nodes import Nodes
 from tests.waiting import until
 
-PATIENCE_S = 60.0
+__all__ = ["http", "node"]
+
 UPGRADE = (
     "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n"
     "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n"
 )
-
-
-class ServerSentEvent(NamedTuple):
-    """One Server-Sent Event. `kind` is empty if it carried only a cursor."""
-
-    kind: str
-    id: str
-    data: Any
-
-
-class Follower:
-    """Reads Server-Sent Events as browsers do."""
-
-    def __init__(self, answer: aiohttp.ClientResponse) -> None:
-        self.answer = answer
-        self.last_id = ""
-
-    async def next(self) -> ServerSentEvent:
-        fields: dict[str, str] = {}
-        async with asyncio.timeout(PATIENCE_S):
-            while line := (await self.answer.content.readline()).decode().rstrip("\n"):
-                name, _, value = line.partition(": ")
-                fields[name] = value
-        self.last_id = fields.get("id", self.last_id)
-        return ServerSentEvent(
-            fields.get("event", ""), fields.get("id", ""), json.loads(fields.get("data", "null"))
-        )
-
-    async def events(self, count: int) -> list[Any]:
-        """Return the data of the given number of next events."""
-        found: list[Any] = []
-        while len(found) < count:
-            said = await self.next()
-            if said.kind == "event":
-                found.append(said.data["data"])
-        return found
-
-
-@pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Nodes]:
-    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    node = Nodes(settings_in(tmp_path, 1))
-    await node.start()
-    await node.ready()
-    yield node
-    await node.stop()
-
-
-@pytest.fixture
-async def http(node: Nodes) -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(f"http://127.0.0.1:{node.settings.nodes[0].http_port}") as session:
-        yield session
-
-
-async def append(http: aiohttp.ClientSession, stream: str, *values: Any, type: str = "T") -> None:
-    body = {"expected_version": "any", "events": [{"type": type, "data": value} for value in values]}
-    async with http.post(f"/v1/streams/{stream}/events", json=body) as answer:
-        assert answer.status == 201, await answer.text()
 
 
 async def test_events_come_as_they_are_appended(http: aiohttp.ClientSession) -> None:

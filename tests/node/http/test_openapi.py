@@ -24,8 +24,8 @@ from allsource.node.http.queries import milliseconds
 from allsource.node.http.schemas import TIMEOUT
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.groups import CREATED
-from tests.node.http.test_http_reference import http_app
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.http_app import closed, http_app
+from tests.support.nodes import Nodes, settings_in
 from tests.toy_service import ToyService
 
 VARIES = {"created_at", "path", "size_bytes", "taken", "timestamp", "token", "updated_at"}
@@ -156,18 +156,6 @@ def same(shown: Any, answered: Any) -> bool:
     if isinstance(shown, list) and isinstance(answered, list):
         return len(shown) == len(answered) and all(map(same, shown, answered))
     return bool(shown == answered)
-
-
-def closed(schema: Any) -> Any:
-    """Return the schema, changed so that no object may have an undocumented key."""
-    if isinstance(schema, list):
-        return [closed(one) for one in schema]
-    if not isinstance(schema, dict):
-        return schema
-    found = {key: closed(value) for key, value in schema.items()}
-    if "properties" in found and found.get("type") == "object":
-        found.setdefault("additionalProperties", False)
-    return found
 
 
 async def test_the_examples_match_real_responses(node: str) -> None:

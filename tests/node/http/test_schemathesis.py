@@ -30,8 +30,8 @@ from schemathesis.openapi.checks import RejectedPositiveData
 from schemathesis.specs.openapi.checks import AcceptedNegativeData
 
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
-from tests.node.http import test_http_cluster as members
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support import cluster_routes as members
+from tests.support.nodes import Nodes, settings_in
 
 SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 

@@ -8,7 +8,7 @@ import yaml
 
 from tests.examples import page
 from tests.node.observe.promql import grouped_by, metrics_in
-from tests.node.observe.test_dashboard import OF_THE_TARGET, PATH, ROOT, Labels, errors_of, shown
+from tests.support.dashboard import OF_THE_TARGET, PATH, ROOT, Labels, errors_of, shown
 
 __all__ = ["shown"]
 

@@ -13,7 +13,7 @@ from allsource.node.observe.prometheus import NodeView, render
 from tests.examples import page
 from tests.node.observe.exposition import families_of
 from tests.node.observe.promql import grouped_by, metrics_in
-from tests.node.observe.test_prometheus import View
+from tests.support.metrics import View
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -10,7 +10,7 @@ import structlog
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, StreamPage
 from allsource.node.reconcile.eraser import PAGE_EVENTS, Eraser
 from allsource.storage.model.errors import NoOwner, NotFound
-from tests.node.reconcile.test_reconciler import Case
+from tests.support.reconciling import Case
 
 CONTROL = 8
 EVENTS = 2 * PAGE_EVENTS + 1

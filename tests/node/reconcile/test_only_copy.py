@@ -9,13 +9,14 @@ from functools import partial
 import pytest
 import structlog
 
+from allsource.cli.control.ports import free_ports
 from allsource.client import NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import Member
 from allsource.node.reconcile import controller as controller
 from allsource.storage.model.errors import Corrupt
 from tests.node.members import streams_in, until
-from tests.node.test_daemon import Nodes, free_ports, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 CONTROL = 8
 

@@ -29,7 +29,7 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.appends import append, events
 from tests.node.members import Cluster, ServingNode, streams_in, until
-from tests.node.test_daemon import Nodes, settings_in
+from tests.support.nodes import Nodes, settings_in
 
 P = 0
 """The partition that these tests corrupt."""

@@ -27,7 +27,7 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import (
+from tests.support.rocksdb import (
     copy_while_open,
     damaged_partitions,
     flip,

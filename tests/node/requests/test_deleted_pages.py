@@ -10,8 +10,6 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     read_from,
 )
-from allsource.config.schema import Limits
-from allsource.node.requests.read.pages import Pages
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model import deletions
 from allsource.storage.model.chunks import unpack_chunk
@@ -19,13 +17,9 @@ from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import OWN, tag_of
 from allsource.storage.reading import backlog
-from allsource.storage.reading.entries import RecentEntries
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, TAG, A, Writer
-
-
-def pages_of(storage):
-    return Pages(storage, RecentEntries(storage), Limits())
+from tests.support.pages import pages_of
 
 
 def read_all(pages, request, bound):

@@ -7,9 +7,9 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.notices import Notice, is_record
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.subscriptions import Selection, Track
-from tests.node.requests.test_deleted_pages import pages_of
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, TAG, Writer
+from tests.support.pages import pages_of
 
 
 def spans_of(writer, track, selection):

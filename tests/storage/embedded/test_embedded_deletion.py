@@ -21,7 +21,7 @@ from allsource.storage.repository import InMemoryEventStreamRepository, open_rep
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.following_contract import numbers, payloads
 from tests.storage.repository_backend import RepositoryBackend
-from tests.storage.test_repository import MemoryRepositoryBackend, RocksRepositoryBackend
+from tests.support.backends import MemoryRepositoryBackend, RocksRepositoryBackend
 from tests.waiting import until
 
 

@@ -30,7 +30,7 @@ import pytest
 from allsource.storage.model.partition import PARTITION_COUNT, partition_of
 from allsource.storage.open import open_storage
 from allsource.storage.repository import open_repository
-from tests.storage.postgres.test_postgres_storage import open_postgres
+from tests.support.postgres import open_postgres
 
 STREAMS = ("a{kill}", "b{kill}", "c")
 
@@ -63,7 +63,7 @@ WRITER = """
 import sys
 from collections import Counter
 from tests.storage.logs import LogModel, part
-from tests.storage.postgres.test_postgres_storage import open_postgres
+from tests.support.postgres import open_postgres
 from allsource.storage.model.entry import EVENTS
 from allsource.storage.model.log import HardState, PartitionWrite
 

@@ -37,24 +37,9 @@ from allsource.storage.model.errors import (
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import PARTITIONS
-from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.rocksdb import open_rocks
+from tests.support.writing import Writing
 from tests.waiting import DEADLINE_S, block_calls
-
-
-class Writing:
-    """Writes to two partitions, always changing both in one write."""
-
-    def __init__(self, storage: RocksStorage) -> None:
-        self.storage = storage
-        self.logs = [LogModel(0), LogModel(1)]
-        self.written = 0
-
-    def write(self, size: int = 200) -> None:
-        stream = f"s{self.written % 7}"
-        made = [log.write(log.events((stream, 1), data=b"x" * size)) for log in self.logs]
-        self.storage.write(made)
-        self.written += 1
 
 
 @pytest.fixture
@@ -486,8 +471,8 @@ import sys, time
 from pathlib import Path
 from allsource.storage.files import checkpoint
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
-from tests.storage.files.test_checkpoint import Writing
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.writing import Writing
+from tests.support.rocksdb import open_rocks
 
 path, target, where, what, far = Path(sys.argv[1]), Path(sys.argv[2]), *sys.argv[3:]
 storage = open_rocks(path)

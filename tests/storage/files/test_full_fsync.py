@@ -13,7 +13,7 @@ import pytest
 from allsource.storage.files.durable import write_durably
 from allsource.storage.model.errors import StorageFault
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.rocksdb import open_rocks
 
 F_FULLFSYNC = 51
 

@@ -29,11 +29,11 @@ from allsource.storage.postgres import migrate, purging
 from allsource.storage.postgres.driver import connect, parse_target
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from tests.storage.contract import P
-from tests.storage.postgres.test_postgres_storage import InFlight, open_postgres, sql, wait_for
 from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.postgres_server import PostgresServer
 from tests.storage.repository_backend import Clock
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
+from tests.support.postgres import InFlight, files_with, marked, open_postgres, sql, wait_for
 from tests.waiting import DEADLINE_S
 
 FORMAT = "SELECT (log_format, (SELECT max(version) FROM allsource_migrations)) FROM store"
@@ -373,30 +373,6 @@ def server():
     """A server whose files are few, and which no other test keeps busy."""
     with PostgresServer() as server:
         yield server
-
-
-def marked(marker):
-    """Events that stay in their row, go to the TOAST table, and are compressed there."""
-    noise = Random(0).randbytes(6000).hex()
-    return [
-        NewEvent.json("Small", marker, {"tenant_id": marker}),
-        NewEvent.json("Large", [marker, noise] * 2),
-        NewEvent.json("Compressed", [marker, "a" * 500_000]),
-    ]
-
-
-def files_with(server, marker):
-    """The tables and indexes whose files hold the marker."""
-    sql(server.dsn, "CHECKPOINT")
-    folder = server.directory / "data" / "base"
-    found = set()
-    for file in folder.glob("*/*"):
-        with suppress(FileNotFoundError):
-            if marker.encode() in file.read_bytes():
-                found.add(
-                    sql(server.dsn, f"SELECT pg_filenode_relation(0, {file.name})::text") or file.name
-                )
-    return {name.split(".")[-1] for name in found}
 
 
 async def test_scavenging_leaves_a_repositorys_erased_data_in_no_file(server, monkeypatch):

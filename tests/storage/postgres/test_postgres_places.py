@@ -17,7 +17,7 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionWrite, TagSlice
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.storage.logs import LogModel
-from tests.storage.postgres.test_postgres_storage import InFlight, drop, open_postgres, sql
+from tests.support.postgres import InFlight, drop, open_postgres, sql
 
 P = 2
 TAGS = ("t", "u")

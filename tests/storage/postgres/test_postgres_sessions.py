@@ -28,10 +28,10 @@ from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.repository import open_repository
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
-from tests.storage.postgres.test_postgres_storage import drop, open_postgres, sql, wait_for
 from tests.storage.postgres_proxies import Relay, pgbouncer
 from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 from tests.storage.repository_contract import new
+from tests.support.postgres import drop, open_postgres, sql, wait_for
 
 END_SESSIONS = """SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity
     WHERE application_name = 'allsource' AND pid <> pg_backend_pid()"""

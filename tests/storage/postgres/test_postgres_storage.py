@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from random import Random
@@ -26,12 +25,10 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.open import open_storage
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.driver import parse_target
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter
-from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.storage.contract import (
-    DROPPED,
     PARTITIONS,
     Backend,
     RandomHistory,
@@ -41,39 +38,7 @@ from tests.storage.contract import (
 from tests.storage.logs import LogModel
 from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.scavenge_contract import ScavengeContract
-
-
-def open_postgres(url: str, **changed: object) -> PostgresStorage:
-    wanted: dict = {"cluster_id": "c", "node_id": "n1", "partition_count": PARTITIONS}
-    return PostgresStorage(parse_target(url), **{**wanted, **changed})
-
-
-def drop(storage: PostgresStorage) -> None:
-    """Abandon a storage as a killed process does: its connections close, and nothing else happens."""
-    storage._closed = True
-    storage._session.close()
-
-
-def sql(url: str, statements: str) -> Any:
-    """Run statements, and return the first value of the last result."""
-
-    async def run() -> Any:
-        connection = await connect(parse_target(url))
-        try:
-            if statements.startswith("SELECT"):
-                return await connection.fetchval(statements)
-            return await connection.execute(statements)
-        finally:
-            await connection.close()
-
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(asyncio.run, run()).result()
-
-
-def wait_for(url: str, question: str, wanted: object) -> None:
-    deadline = monotonic() + 60
-    while (found := sql(url, question)) != wanted:
-        assert monotonic() < deadline, f"{question}: {found}"
+from tests.support.postgres import InFlight, PostgresBackend, drop, open_postgres, sql, wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -86,27 +51,6 @@ def short_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("allsource.storage.postgres.projection.RETRY_AFTER_S", 0.01)
 
 
-class PostgresBackend:
-    def __init__(self, url: str) -> None:
-        self._url = url
-
-    def open(self) -> PostgresStorage:
-        return open_postgres(self._url)
-
-    def crash(self, storage: PostgresStorage, random: Random) -> PostgresStorage:
-        drop(storage)
-        return self.open()
-
-    def crash_in_drop(self, storage: PostgresStorage, partition: int, random: Random) -> PostgresStorage:
-        if random.random() < 0.5:
-            storage.sync = lambda: None  # type: ignore[method-assign]
-        storage.drop(partition, meta=DROPPED)
-        return self.crash(storage, random)
-
-    def reopens(self) -> bool:
-        return True
-
-
 class TestPostgresContract(StorageContract, ScavengeContract):
     @pytest.fixture
     def backend(self, postgres_url: str) -> Backend:
@@ -114,51 +58,6 @@ class TestPostgresContract(StorageContract, ScavengeContract):
 
 
 # -- a sync in flight
-
-
-class InFlight(PostgresBackend):
-    """Keeps each sync in flight until the next one: the server has either not received it or not confirmed
-    it. Reads and writes in the meantime go through three layers."""
-
-    def __init__(self, url: str, random: Random) -> None:
-        super().__init__(url)
-        self._random = random
-        self._finish: Callable[[], None] = lambda: None
-
-    def open(self) -> PostgresStorage:
-        storage = super().open()
-        sync, flush, close = storage.sync, storage._session.flush, storage.close
-        gate = threading.Event()
-
-        def held(layer: Layer) -> None:
-            first, second = self._random.choice([(gate.wait, flush), (flush, gate.wait)])
-            first(*([layer] if first is flush else []))
-            second(*([layer] if second is flush else []))
-
-        def begin() -> None:
-            self._finish()
-            gate.clear()
-            thread = threading.Thread(target=sync)
-            thread.start()
-
-            def finish() -> None:
-                gate.set()
-                thread.join()
-
-            self._finish = finish
-
-        def close_all() -> None:
-            self._finish()
-            gate.set()
-            storage.sync = sync
-            close()
-
-        storage._session.flush, storage.sync, storage.close = held, begin, close_all
-        return storage
-
-    def crash(self, storage: PostgresStorage, random: Random) -> PostgresStorage:
-        self._finish()
-        return super().crash(storage, random)
 
 
 @pytest.mark.parametrize("seed", range(4))

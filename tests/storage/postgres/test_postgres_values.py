@@ -21,7 +21,7 @@ from allsource.storage.postgres.storage import PostgresStorage
 from allsource.storage.postgres.tables import Recording
 from tests.foreign import foreign_event
 from tests.storage.logs import new_append
-from tests.storage.postgres.test_postgres_storage import open_postgres, sql, wait_for
+from tests.support.postgres import open_postgres, sql, wait_for
 
 
 def tenant(value: bytes) -> bytes:

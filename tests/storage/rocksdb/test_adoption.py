@@ -23,7 +23,7 @@ from allsource.storage.rocksdb import adoption as rocksdb_adoption
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import PARTITIONS
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.rocksdb import open_rocks
 
 KEPT, LOST, LATE = (
     next(f"{name}-{i}" for i in range(100) if partition_of(f"{name}-{i}", PARTITIONS) == 2)

@@ -11,7 +11,7 @@ from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.storage.rocksdb import contiguity, keys
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import open_rocks
+from tests.support.rocksdb import open_rocks
 
 
 def filled(storage) -> list[LogModel]:

@@ -23,7 +23,7 @@ from allsource.storage.rocksdb.storage import RocksStorage
 from tests.releases.builds import FORMAT_2, build_of
 from tests.storage.contract import PARTITIONS, check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import copy_while_open, logged_bytes, open_rocks, record_ends
+from tests.support.rocksdb import copy_while_open, logged_bytes, open_rocks, record_ends
 
 ROUNDS = 4
 STREAMS = [f"order-{number}" for number in range(3)]

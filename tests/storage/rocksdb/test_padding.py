@@ -20,7 +20,7 @@ from allsource.storage.rocksdb.wal import BLOCK_BYTES, log_files
 from tests.releases.builds import FORMAT_2, build_of
 from tests.storage.contract import PARTITIONS, check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import (
+from tests.support.rocksdb import (
     copy_while_open,
     erase,
     filled,

@@ -14,7 +14,7 @@ from allsource.storage.rocksdb import reclaim as tidying
 from allsource.storage.rocksdb.reclaim import BlobFile, files_to_collect
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import copy_while_open, open_rocks, wait_until_idle
+from tests.support.rocksdb import copy_while_open, open_rocks, wait_until_idle
 
 SMALL_EVENT, LARGE_EVENT = 8, 9000
 

@@ -20,7 +20,7 @@ from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import (
+from tests.support.rocksdb import (
     biggest_table,
     compact,
     copy_while_open,

@@ -1,0 +1,13 @@
+"""The text of a config file with given nodes."""
+
+from __future__ import annotations
+
+import json
+
+
+def file_of(*nodes, **top):
+    listed = [
+        {"id": f"n{i}", "host": "db", "port": 7100 + i, "http_port": 8100 + i, **node}
+        for i, node in enumerate(nodes, 1)
+    ]
+    return json.dumps({"cluster_name": "c", "secret": "correct horse", **top, "nodes": listed})

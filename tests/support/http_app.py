@@ -1,0 +1,69 @@
+"""The HTTP application with every route, over stub services, and strict schemas for its responses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from allsource.config.schema import Limits
+from allsource.node.http.app import make_app
+from allsource.node.http.backups import LogPage
+from tests.toy_service import ToyService
+
+
+class StubCheckpoints:
+    """A stub that holds no checkpoints, but enables their routes."""
+
+    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
+        return {"commit_indexes": []}
+
+    async def make(self, name: str, cut: object) -> dict[str, Any]:
+        return {"name": name}
+
+    async def listed(self) -> dict[str, Any]:
+        return {"checkpoints": []}
+
+    async def remove(self, name: str) -> dict[str, Any]:
+        return {"name": name}
+
+
+class StubBackups(StubCheckpoints):
+    """A stub with empty logs, which enables the backup routes."""
+
+    def page(self, partition: int, first: int, last: int) -> LogPage:
+        return LogPage([], 0, (), 0)
+
+    def completed(self, age_s: float) -> None: ...
+
+
+class StubScavenging:
+    """A stub that scavenges nothing, but enables the routes."""
+
+    async def start(self) -> dict[str, Any]:
+        return {}
+
+    report = start
+
+
+def http_app() -> Any:
+    return make_app(
+        ToyService(),
+        limits=Limits(),
+        metrics_render=lambda: (b"", "text/plain"),
+        readiness=list,
+        checkpoints=StubCheckpoints(),
+        scavenging=StubScavenging(),
+        backups=StubBackups(),
+        secrets=("the nodes' key",),
+    )
+
+
+def closed(schema: Any) -> Any:
+    """Return the schema, changed so that no object may have an undocumented key."""
+    if isinstance(schema, list):
+        return [closed(one) for one in schema]
+    if not isinstance(schema, dict):
+        return schema
+    found = {key: closed(value) for key, value in schema.items()}
+    if "properties" in found and found.get("type") == "object":
+        found.setdefault("additionalProperties", False)
+    return found

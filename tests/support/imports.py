@@ -1,0 +1,49 @@
+"""Input lines for `allsource import`, and a fixture that runs the transfer commands."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from allsource.cli.app import run
+from allsource.testing.node import MemoryNode
+
+
+class Commands:
+    """Runs commands against one node."""
+
+    def __init__(self, node, directory, capsys):
+        self.node, self.file, self._capsys = node, directory / "events", capsys
+
+    def __call__(self, *arguments):
+        self.file.with_name("key").write_text(self.node.secret)
+        key = ["--secret-file", str(self.file.with_name("key"))]
+        status = run([*map(str, arguments), "--node", self.node.address, *key, "--timeout", "60"])
+        printed = self._capsys.readouterr()
+        return status, printed.out + printed.err
+
+    def load(self, text, *options):
+        self.file.write_bytes(text)
+        return self("import", self.file, *options)
+
+    def events(self, stream="s"):
+        with self.node.blocking_client() as client:
+            return [event for event in client.scan() if event.stream == stream]
+
+    def data(self, stream="s"):
+        return [event.json() for event in self.events(stream)]
+
+
+@pytest.fixture
+def cli(tmp_path, capsys):
+    with MemoryNode() as node:
+        yield Commands(node, tmp_path, capsys)
+
+
+def lines(*objects):
+    return "".join(json.dumps(one) + "\n" for one in objects).encode()
+
+
+def event(data, stream="s", **more):
+    return {"stream": stream, "type": "T", "data": data, **more}

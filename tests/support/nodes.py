@@ -1,0 +1,139 @@
+"""Complete nodes that run in the test process and listen on loopback."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import structlog
+
+from allsource.cli.control.ports import free_ports
+from allsource.cli.members.api import ClusterApi
+from allsource.client import Client
+from allsource.config.schema import NodeSettings, Settings, StorageSettings
+from allsource.node.daemon import (
+    Node,
+    start_node,
+)
+from allsource.storage.model.events import NewEvent
+from tests.node.members import settings_for
+
+DEADLINE_S = 60.0
+"""Wall-clock time limit, enough for three complete in-process nodes on a busy machine."""
+
+
+def settings_in(directory: Path, nodes: int, **others: Any) -> Settings:
+    ports = free_ports(2 * nodes)
+    return replace(
+        settings_for(nodes),
+        storage=StorageSettings(backend="rocksdb", write_buffer_bytes=1 << 20),
+        nodes=tuple(
+            NodeSettings(f"n{i}", "127.0.0.1", ports.pop(), ports.pop(), directory / f"n{i}")
+            for i in range(1, nodes + 1)
+        ),
+        **others,
+    )
+
+
+class Nodes:
+    """Nodes that run in this process."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.running: dict[str, Node] = {}
+
+    async def start(self, *node_ids: str) -> None:
+        for node_id in node_ids or [node.id for node in self.settings.nodes]:
+            self.running[node_id] = await start_node(self.settings, node_id, structlog.get_logger())
+
+    async def stop(self, *node_ids: str) -> None:
+        for node_id in node_ids or list(self.running):
+            await self.running.pop(node_id).stop()
+
+    async def http(self, node_id: str, path: str, body: Any = None) -> tuple[int, Any]:
+        node = self.settings.node(node_id)
+        url = f"http://127.0.0.1:{node.http_port}{path}"
+        async with (
+            aiohttp.ClientSession() as session,
+            session.request("POST" if body else "GET", url, json=body) as answer,
+        ):
+            return answer.status, await answer.json()
+
+    async def ready(self, *node_ids: str) -> None:
+        for node_id in node_ids or list(self.running):
+            end = time.monotonic() + DEADLINE_S
+            while (await self.http(node_id, "/health/ready"))[0] != 200:
+                assert time.monotonic() < end, await self.http(node_id, "/health/ready")
+                await asyncio.sleep(0.01)
+
+    async def shows(self, node_id: str, condition: Callable[[dict[str, Any]], bool]) -> None:
+        """Wait until the node's cluster status meets the condition."""
+        end = time.monotonic() + DEADLINE_S
+        while not condition(view := (await self.http(node_id, "/v1/cluster"))[1]):
+            assert time.monotonic() < end, view
+            await asyncio.sleep(0.01)
+
+    def client(self, *node_ids: str) -> Client:
+        chosen = [self.settings.node(node_id) for node_id in node_ids] or list(self.settings.nodes)
+        return Client.connect(
+            [f"{node.host}:{node.port}" for node in chosen],
+            secret=self.settings.client_secret,
+            timeout_s=10,
+        )
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> None:
+    """Discard the nodes' logs: pytest closes its capture before the last node stops."""
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+
+
+async def until_caught_up(subscription):
+    """The events and the number of deleted events up to the current end."""
+    events, deleted = [], 0
+    async with asyncio.timeout(30):
+        async for batch in subscription.batches():
+            found, _, caught_up = batch
+            events += found
+            deleted += batch.deleted
+            if caught_up:
+                break
+    return events, deleted
+
+
+@asynccontextmanager
+async def running(directory, size):
+    """A cluster that has written its first map and one event."""
+    nodes = Nodes(settings_in(directory, size))
+    try:
+        await nodes.start()
+        await nodes.ready()
+        for node_id in nodes.running:
+            await nodes.shows(node_id, lambda view: view["map_version"] == 1)
+        async with nodes.client() as client:
+            await client.append("before", [NewEvent.json("T", 1)])
+        yield nodes
+    finally:
+        await nodes.stop()
+
+
+async def apply(settings):
+    wanted = [
+        {"id": node.id, "host": node.host, "port": node.port, "http_port": node.http_port}
+        for node in settings.nodes
+    ]
+    async with ClusterApi(settings) as api:
+        version = (await api.map()).version
+        wish = {
+            "map_version": version,
+            "members": wanted,
+            "replication_factor": settings.replication_factor,
+        }
+        return await api.change("apply", wish)
