@@ -36,6 +36,8 @@ PACKAGES: dict[str, str] = {
 """A package that moved -> its new name. Its modules moved with it, unless `MODULES` says otherwise."""
 
 MODULES: dict[str, str] = {
+    "client.blocking_groups": "client.blocking",
+    "client.blocking_subscription": "client.blocking",
     "client.consuming.holding": "client.consuming.partition_worker",
     "client.consuming.persistence": "client.consuming.retry",
     "client.encryption": "client.tls",

@@ -1,7 +1,7 @@
 """The client library for a running cluster.
 
 client                 `Client`, the asynchronous API
-blocking               `BlockingClient`, with blocking_groups and blocking_subscription
+blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
 errors, pages          the client's own errors, and the results of reads
 arguments, addresses   validate a call's arguments and build its request (pure)

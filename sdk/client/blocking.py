@@ -3,45 +3,230 @@
 One background thread runs an event loop for all callers, so calls from many threads share connections and
 writes. Ctrl-C abandons a call, but an abandoned append may still commit.
 
-Each method repeats the signature of `Client`'s, and a test compares them. Generated wrappers would hide
-signatures and docstrings from editors.
+Consumer handlers are plain functions, and each call of one runs in a thread.
 """
 
 from __future__ import annotations
 
+import asyncio
 import ssl
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
-from datetime import datetime
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
+from functools import partial, wraps
+from queue import Empty, SimpleQueue
+from threading import Semaphore, Thread
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from allsource.client import arguments
-from allsource.client.arguments import Consistency
-from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in_a_thread
-from allsource.client.blocking_subscription import BlockingSubscription
-from allsource.client.client import DEFAULT_BACKOFF, PACKED_PAGE_EVENTS, PAGE_EVENTS, Client
+from allsource.client.client import DEFAULT_BACKOFF, Client
+from allsource.client.consuming.consumer import Consumer
+from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Backoff, Poison, Table
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
-from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
-from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage
+from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat
+from allsource.storage.concurrency.forwarding import Blocking, blocking, constructor, iterating, wrapping
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.concurrency.threads import Starter, greenlet_starter, in_own_thread
+from allsource.storage.model.arguments import is_async, shown
+from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.retention import PolicyArguments, RetentionPolicy
-from allsource.storage.subscriptions.subscription import OnDeleted, Start
+from allsource.storage.model.subscriptions import Span, Track
+from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Start, Subscription
 
-_T = TypeVar("_T")
-_H = TypeVar("_H", bound=Callable[..., Any])
-
-_AT_ONCE = 1000
 _STALL_S_MIN = 3.0
 """A busy loop may run no callback for a moment, so a shorter timeout does not make it count as blocked."""
+IDLE_S = 10.0
+"""An idle handler thread exits after this time."""
+
+_NOT_HANDED_ON = (SystemExit, KeyboardInterrupt, StopIteration)
+"""If a handler raised these, they would stop the event loop or be lost."""
+_H = TypeVar("_H", bound=Callable[..., Any])
+
+_start_greenlet: ContextVar[Starter | None] = ContextVar("start_greenlet", default=None)
+"""Under gevent, handlers are greenlets in the thread that runs the consumer, because the application's
+connections belong to that thread."""
 
 
-class BlockingClient:
+class BlockingSubscription:
+    """`Subscription` without `await`. One thread iterates over it; `close` or Ctrl-C ends the wait."""
+
+    def __init__(self, thread: LoopThread, subscription: Subscription) -> None:
+        self._thread = thread
+        self._subscription = subscription
+
+    def __enter__(self) -> BlockingSubscription:
+        self._thread.request(self._subscription.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the iteration, even if it waits. Any thread, signal handler or finalizer may call it, also
+        twice, and after the client was closed."""
+        self._subscription.is_closed = True
+        self._thread.finish(self._subscription.close())
+
+    @property
+    def cursor(self) -> str:
+        """The resume point after the last event or batch that was yielded."""
+        return self._subscription.cursor
+
+    @property
+    def deleted(self) -> int:
+        """How many deleted events the subscription has passed over."""
+        return self._subscription.deleted
+
+    def __iter__(self) -> Iterator[Event]:
+        subscription = self._subscription
+        while found := self._next():
+            track, span = found
+            for event in span.events:
+                if subscription.is_closed:
+                    return
+                subscription.passed(track, track.number_of(event) + 1)
+                yield event
+            subscription.passed(track, span.next)
+
+    def batches(self) -> Iterator[Batch]:
+        """See `Subscription.batches`."""
+        subscription = self._subscription
+        while found := self._next():
+            # Advance here, not in the loop: Ctrl-C may come between the fetch and the yield.
+            track, span = found
+            subscription.passed(track, span.next)
+            yield subscription.batch_of(span)
+
+    def _next(self) -> tuple[Track, Span] | None:
+        try:
+            return self._thread.wait(self._subscription.next_unless_closed())
+        except Unavailable:
+            if self._subscription.is_closed:  # and then its client
+                return None
+            raise
+
+
+class _Threads:
+    """A pool with one thread for each running handler. The loop's default executor is too small, is needed
+    for DNS lookups, and accepts no work after the main thread has exited."""
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._idle = Semaphore(0)
+
+    def run(self, call: Callable[[], object]) -> None:
+        if not self._idle.acquire(blocking=False):
+            Thread(target=self._work, name="consumer", daemon=True).start()
+        self._calls.put(call)
+
+    def _work(self) -> None:
+        while True:
+            try:
+                call = self._calls.get(timeout=IDLE_S)
+            except Empty:
+                if self._idle.acquire(blocking=False):
+                    return
+                continue  # a call is being handed to an idle thread
+            call()
+            del call
+            self._idle.release()
+
+
+def _in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`."""
+    if is_async(handler):
+        raise InvalidRequest(
+            f"{shown(handler)} is an `async def`, which a blocking client does not run: make the handler a "
+            "plain function, or use `Client`"
+        )
+
+    threads = _Threads()
+
+    def call(*arguments: Any) -> None:
+        try:
+            handler(*arguments)
+        except _NOT_HANDED_ON as error:
+            raise RuntimeError(f"the handler raised {error!r}") from None
+
+    @wraps(handler)
+    async def handle(*arguments: Any) -> None:
+        await in_own_thread(partial(call, *arguments), _start_greenlet.get() or threads.run)
+
+    return handle
+
+
+class BlockingConsumer(Generic[_H]):
+    """`Consumer` without `await`. Handlers of several partitions run in several threads at a time."""
+
+    def __init__(self, thread: LoopThread, consumer: Consumer[Any], handler: _H) -> None:
+        self.handler = handler
+        self._thread = thread
+        self._consumer = consumer
+
+    def __call__(self, *arguments: Any) -> Any:
+        return self.handler(*arguments)
+
+    @property
+    def partitions(self) -> tuple[int, ...]:
+        """The partitions that this member holds now."""
+        return self._consumer.partitions
+
+    def run(self) -> None:
+        """Run until another thread calls `stop()`, or until Ctrl-C. Both finish the events in progress
+        first; a second Ctrl-C does not wait for them. Raises as `Consumer.run` does."""
+
+        starter = greenlet_starter()
+
+        async def start() -> asyncio.Task[None]:
+            _start_greenlet.set(starter)
+            return asyncio.create_task(self._consumer.run())
+
+        async def end() -> None:
+            await asyncio.shield(running)  # the consumer keeps running if this wait is interrupted
+
+        running = self._thread.wait(start())
+        try:
+            self._thread.wait(end())
+        except KeyboardInterrupt:
+            self.stop()
+            self._thread.wait(end())
+            raise
+
+    def stop(self) -> None:
+        """Finish the events in progress, and let `run` return."""
+
+        async def stop() -> None:
+            self._consumer.stop()
+
+        self._thread.finish(stop())
+
+
+class BlockingGroup(Blocking):
+    """`ConsumerGroup` without `await`."""
+
+    def __init__(self, thread: LoopThread, group: ConsumerGroup) -> None:
+        self.name = group.name
+        self._thread = thread
+        self._target = group
+
+    state = blocking(ConsumerGroup.state)
+    pause = blocking(ConsumerGroup.pause)
+    resume = blocking(ConsumerGroup.resume)
+    reset = blocking(ConsumerGroup.reset)
+    reset_filter = blocking(ConsumerGroup.reset_filter)
+    has_table = blocking(ConsumerGroup.has_table)
+    skip = blocking(ConsumerGroup.skip)
+    parked = blocking(ConsumerGroup.parked)
+    replay = blocking(ConsumerGroup.replay)
+    delete = blocking(ConsumerGroup.delete)
+
+
+class BlockingClient(Blocking):
     """`Client` without `await`; takes the same arguments, and may be used from many threads.
 
     Use it as a context manager::
@@ -49,6 +234,8 @@ class BlockingClient:
         with BlockingClient("127.0.0.1:7101", secret=secret) as client:
             client.append("account-1", NewEvent.json("Opened", {"owner": "Ada"}))
     """
+
+    _target: Client
 
     def __init__(
         self,
@@ -64,7 +251,7 @@ class BlockingClient:
         tls: ssl.SSLContext | None = None,
         founding_id: str = "",
     ) -> None:
-        self._client = Client(
+        self._target = Client(
             addresses,
             secret=secret,
             cluster_id=cluster_id,
@@ -78,40 +265,13 @@ class BlockingClient:
         )
         self._thread = LoopThread(stall_s=max(timeout_s, _STALL_S_MIN))
 
-    @classmethod
-    def connect(
-        cls,
-        addresses: str | Iterable[str],
-        *,
-        secret: str,
-        cluster_id: str = "",
-        name: str = "",
-        timeout_s: float = 5.0,
-        inflight_max: int = 4096,
-        inflight_bytes_max: int = 64 << 20,
-        compression: bool = True,
-        tls: ssl.SSLContext | None = None,
-        founding_id: str = "",
-    ) -> BlockingClient:
-        """The same as `BlockingClient(...)`."""
-        return cls(
-            addresses,
-            secret=secret,
-            cluster_id=cluster_id,
-            name=name,
-            timeout_s=timeout_s,
-            inflight_max=inflight_max,
-            inflight_bytes_max=inflight_bytes_max,
-            compression=compression,
-            tls=tls,
-            founding_id=founding_id,
-        )
+    connect = constructor(__init__, "The same as `BlockingClient(...)`.")
 
     def open(self) -> None:
         """Start the thread and connect; raises as `Client.open` does."""
         self._thread.start()
         try:
-            self._wait(self._client.open())
+            self._thread.request(self._target.open())
         except BaseException:
             self.close()
             raise
@@ -119,7 +279,7 @@ class BlockingClient:
     def close(self) -> None:
         """Close every connection and stop the thread. It is safe to call twice, from a finalizer, and
         while other threads wait: their calls end as described in `Client.close`."""
-        self._thread.stop(self._client.close)
+        self._thread.stop(self._target.close)
 
     def __enter__(self) -> BlockingClient:
         self.open()
@@ -143,359 +303,38 @@ class BlockingClient:
         expected: Expectation = compat.UNSET,
     ) -> AppendResult:
         """See `Client.append`."""
-        if expected is not compat.UNSET:
+        if expected is not compat.UNSET:  # here, so that the warning names the caller's line
             expected_version = arguments.deprecated_expected(expected, expected_version)
-        return self._write(
-            self._client.append(
-                stream,
-                events,
-                expected_version,
-                expected_tag=expected_tag,
-                marks=marks,
-                timeout_s=timeout_s,
-            )
+        call = self._target.append(
+            stream, events, expected_version, expected_tag=expected_tag, marks=marks, timeout_s=timeout_s
         )
+        return self._thread.request(call, writes=True)
 
-    def append_many(
-        self,
-        parts: Iterable[tuple[str, Events, Expectation]],
-        *,
-        expected_tag: int | None = None,
-        marks: Iterable[tuple[str, int, int]] = (),
-        timestamp: datetime | None = None,
-        timeout_s: float | None = None,
-    ) -> AppendResult:
-        """See `Client.append_many`."""
-        return self._write(
-            self._client.append_many(
-                parts, expected_tag=expected_tag, marks=marks, timestamp=timestamp, timeout_s=timeout_s
-            )
-        )
+    append_many = blocking(Client.append_many, writes=True)
+    move_marks = blocking(Client.move_marks, writes=True)
+    truncate = blocking(Client.truncate, writes=True)
+    delete = blocking(Client.delete, writes=True)
+    erase = blocking(Client.erase, writes=True)
+    set_retention = blocking(Client.set_retention, writes=True)
+    resume_retention = blocking(Client.resume_retention, writes=True)
 
-    def move_marks(
-        self,
-        partition: int,
-        marks: Iterable[tuple[str, int, int]],
-        *,
-        timeout_s: float | None = None,
-    ) -> AppendResult:
-        """See `Client.move_marks`."""
-        return self._write(self._client.move_marks(partition, marks, timeout_s=timeout_s))
+    retention = blocking(Client.retention)
+    is_retention_suspended = blocking(Client.is_retention_suspended)
+    read_stream = blocking(Client.read_stream)
+    stream_info = blocking(Client.stream_info)
+    read_partition = blocking(Client.read_partition)
+    read_tag = blocking(Client.read_tag)
+    read_mark = blocking(Client.read_mark)
+    list_streams = blocking(Client.list_streams)
+    partition_stats = blocking(Client.partition_stats)
+    cluster = blocking(Client.cluster)
 
-    def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
-        """See `Client.retention`."""
-        return self._wait(self._client.retention(timeout_s=timeout_s))
+    stream = iterating(Client.stream)
+    scan = iterating(Client.scan)
+    scan_pages = iterating(Client.scan_pages, batch=1)
 
-    def set_retention(
-        self,
-        policies: PolicyArguments,
-        *,
-        replacing: PolicyArguments | None = None,
-        timeout_s: float | None = None,
-    ) -> None:
-        """See `Client.set_retention`."""
-        self._write(self._client.set_retention(policies, replacing=replacing, timeout_s=timeout_s))
-
-    def is_retention_suspended(self, *, timeout_s: float | None = None) -> bool:
-        """See `Client.is_retention_suspended`."""
-        return self._wait(self._client.is_retention_suspended(timeout_s=timeout_s))
-
-    def resume_retention(
-        self, *, expected: PolicyArguments | None = None, timeout_s: float | None = None
-    ) -> None:
-        """See `Client.resume_retention`."""
-        self._write(self._client.resume_retention(expected=expected, timeout_s=timeout_s))
-
-    def truncate(
-        self,
-        stream: str,
-        before: int,
-        *,
-        expected_version: Expectation = "any",
-        timeout_s: float | None = None,
-    ) -> AppendResult:
-        """See `Client.truncate`."""
-        return self._write(
-            self._client.truncate(stream, before, expected_version=expected_version, timeout_s=timeout_s)
-        )
-
-    def delete(
-        self,
-        stream: str,
-        *,
-        forever: bool = False,
-        expected_version: Expectation = "any",
-        timeout_s: float | None = None,
-    ) -> AppendResult:
-        """See `Client.delete`."""
-        return self._write(
-            self._client.delete(
-                stream, forever=forever, expected_version=expected_version, timeout_s=timeout_s
-            )
-        )
-
-    def erase(
-        self,
-        stream: str,
-        versions: Iterable[int] | None = None,
-        *,
-        expected_version: Expectation = "any",
-        timeout_s: float | None = None,
-    ) -> AppendResult:
-        """See `Client.erase`."""
-        return self._write(
-            self._client.erase(stream, versions, expected_version=expected_version, timeout_s=timeout_s)
-        )
-
-    def read_stream(
-        self,
-        stream: str,
-        *,
-        from_version: int | None = None,
-        limit: int = 100,
-        backward: bool = False,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        as_of: datetime | None = None,
-        consistency: Consistency = "linearizable",
-        token: str = "",
-        timeout_s: float | None = None,
-    ) -> StreamEvents:
-        """See `Client.read_stream`."""
-        return self._wait(
-            self._client.read_stream(
-                stream,
-                from_version=from_version,
-                limit=limit,
-                backward=backward,
-                types=types,
-                not_types=not_types,
-                as_of=as_of,
-                consistency=consistency,
-                token=token,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def stream_info(
-        self,
-        stream: str,
-        *,
-        consistency: Consistency = "linearizable",
-        token: str = "",
-        timeout_s: float | None = None,
-    ) -> StreamInfo:
-        """See `Client.stream_info`."""
-        return self._wait(
-            self._client.stream_info(stream, consistency=consistency, token=token, timeout_s=timeout_s)
-        )
-
-    def stream(
-        self,
-        stream: str,
-        *,
-        from_version: int | None = None,
-        backward: bool = False,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        as_of: datetime | None = None,
-        consistency: Consistency = "linearizable",
-        token: str = "",
-        page: int = PAGE_EVENTS,
-    ) -> Iterator[Event]:
-        """See `Client.stream`."""
-        return self._each(
-            self._client.stream(
-                stream,
-                from_version=from_version,
-                backward=backward,
-                types=types,
-                not_types=not_types,
-                as_of=as_of,
-                consistency=consistency,
-                token=token,
-                page=page,
-            )
-        )
-
-    def read_partition(
-        self,
-        partition: int,
-        *,
-        from_position: int | None = None,
-        limit: int = PAGE_EVENTS,
-        backward: bool = False,
-        prefix: str = "",
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        since: datetime | None = None,
-        until: datetime | None = None,
-        consistency: Consistency = "linearizable",
-        token: str = "",
-        timeout_s: float | None = None,
-    ) -> PartitionEvents:
-        """See `Client.read_partition`."""
-        return self._wait(
-            self._client.read_partition(
-                partition,
-                from_position=from_position,
-                limit=limit,
-                backward=backward,
-                prefix=prefix,
-                types=types,
-                not_types=not_types,
-                since=since,
-                until=until,
-                consistency=consistency,
-                token=token,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def read_tag(
-        self,
-        tag: str,
-        *,
-        from_number: int | None = None,
-        limit: int = 100,
-        backward: bool = False,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        consistency: Consistency = "linearizable",
-        token: str = "",
-        timeout_s: float | None = None,
-    ) -> TagEvents:
-        """See `Client.read_tag`."""
-        return self._wait(
-            self._client.read_tag(
-                tag,
-                from_number=from_number,
-                limit=limit,
-                backward=backward,
-                types=types,
-                not_types=not_types,
-                consistency=consistency,
-                token=token,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def read_mark(
-        self,
-        partition: int,
-        name: str,
-        *,
-        consistency: Consistency = "linearizable",
-        token: str = "",
-        timeout_s: float | None = None,
-    ) -> MarkState:
-        """See `Client.read_mark`."""
-        return self._wait(
-            self._client.read_mark(
-                partition, name, consistency=consistency, token=token, timeout_s=timeout_s
-            )
-        )
-
-    def scan(
-        self,
-        partitions: Iterable[int] | None = None,
-        *,
-        prefix: str = "",
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        since: datetime | None = None,
-        until: datetime | None = None,
-        consistency: Consistency = "linearizable",
-        page: int = PAGE_EVENTS,
-    ) -> Iterator[Event]:
-        """See `Client.scan`."""
-        return self._each(
-            self._client.scan(
-                partitions,
-                prefix=prefix,
-                types=types,
-                not_types=not_types,
-                since=since,
-                until=until,
-                consistency=consistency,
-                page=page,
-            )
-        )
-
-    def scan_pages(
-        self,
-        partitions: Iterable[int] | None = None,
-        *,
-        consistency: Consistency = "linearizable",
-        page: int = PACKED_PAGE_EVENTS,
-    ) -> Iterator[PartitionPage]:
-        """See `Client.scan_pages`."""
-        return self._each(self._client.scan_pages(partitions, consistency=consistency, page=page), 1)
-
-    def list_streams(
-        self,
-        *,
-        partition: int | None = None,
-        prefix: str = "",
-        after: str = "",
-        limit: int | None = 1000,
-        consistency: Consistency = "linearizable",
-        timeout_s: float | None = None,
-    ) -> list[StreamInfo]:
-        """See `Client.list_streams`."""
-        return self._wait(
-            self._client.list_streams(
-                partition=partition,
-                prefix=prefix,
-                after=after,
-                limit=limit,
-                consistency=consistency,
-                timeout_s=timeout_s,
-            )
-        )
-
-    def partition_stats(
-        self,
-        partition: int,
-        *,
-        consistency: Consistency = "linearizable",
-        timeout_s: float | None = None,
-    ) -> PartitionStats:
-        """See `Client.partition_stats`."""
-        return self._wait(
-            self._client.partition_stats(partition, consistency=consistency, timeout_s=timeout_s)
-        )
-
-    def subscribe(
-        self,
-        *,
-        stream: str | None = None,
-        tag: str | None = None,
-        partition: int | None = None,
-        prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
-        after: str = "",
-        start: Start = "beginning",
-        on_deleted: OnDeleted = "skip",
-        notices: bool = False,
-    ) -> BlockingSubscription:
-        """See `Client.subscribe`; used with `with` and `for`."""
-        return BlockingSubscription(
-            self._thread,
-            self._client.subscribe(
-                stream=stream,
-                tag=tag,
-                partition=partition,
-                prefix=prefix,
-                types=types,
-                not_types=not_types,
-                after=after,
-                start=start,
-                on_deleted=on_deleted,
-                notices=notices,
-            ),
-        )
+    subscribe = wrapping(Client.subscribe, BlockingSubscription)
+    group = wrapping(Client.group, BlockingGroup)
 
     def consumer(
         self,
@@ -521,7 +360,7 @@ class BlockingClient:
             raise InvalidRequest(
                 "a table cannot be shared by handlers in threads: use `Client` for this consumer"
             )
-        make = self._client.consumer(
+        make = self._target.consumer(
             group,
             prefix=prefix,
             types=types,
@@ -537,21 +376,4 @@ class BlockingClient:
             total_concurrency=total_concurrency,
             prefetch_bytes=prefetch_bytes,
         )
-        return lambda handler: BlockingConsumer(self._thread, make(in_a_thread(handler)), handler)
-
-    def group(self, name: str) -> BlockingGroup:
-        """See `Client.group`."""
-        return BlockingGroup(self._thread, self._client.group(name))
-
-    def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
-        """See `Client.cluster`."""
-        return self._wait(self._client.cluster(timeout_s=timeout_s))
-
-    def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
-        return self._thread.request(call)
-
-    def _write(self, call: Coroutine[Any, Any, _T]) -> _T:
-        return self._thread.request(call, writes=True)
-
-    def _each(self, found: AsyncGenerator[_T, None], at_once: int = _AT_ONCE) -> Iterator[_T]:
-        return self._thread.each(found, at_once)
+        return lambda handler: BlockingConsumer(self._thread, make(_in_a_thread(handler)), handler)

@@ -57,6 +57,7 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
 )
 from allsource.config import compat
+from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import deletions
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.append import (
@@ -149,34 +150,9 @@ class Client:
         self._process = 0
         """The id of the process that opened this client."""
 
-    @classmethod
-    def connect(
-        cls,
-        addresses: str | Iterable[str],
-        *,
-        secret: str,
-        cluster_id: str = "",
-        name: str = "",
-        timeout_s: float = 5.0,
-        inflight_max: int = 4096,
-        inflight_bytes_max: int = 64 << 20,
-        compression: bool = True,
-        tls: ssl.SSLContext | None = None,
-        founding_id: str = "",
-    ) -> Client:
-        """The same as `Client(...)`. It does not connect: use `async with` or `open()`."""
-        return cls(
-            addresses,
-            secret=secret,
-            cluster_id=cluster_id,
-            name=name,
-            timeout_s=timeout_s,
-            inflight_max=inflight_max,
-            inflight_bytes_max=inflight_bytes_max,
-            compression=compression,
-            tls=tls,
-            founding_id=founding_id,
-        )
+    connect = constructor(
+        __init__, "The same as `Client(...)`. It does not connect: use `async with` or `open()`."
+    )
 
     async def open(self) -> None:
         """Connect to at least one node. A client can be opened only once.

@@ -3,6 +3,7 @@
 Modules
     threads      OS threads and wake-ups that also work under gevent and after the main thread has returned
     loop_thread  `LoopThread`: the event loop behind every blocking API
+    forwarding   derives the methods of a blocking class from the asynchronous ones
     event_loop   uvloop where it is installed, for nodes and commands
     exiting      pauses the threads just before the interpreter finalizes
     background   restarts a background task after an unexpected exception

@@ -1,0 +1,78 @@
+"""Derives the methods of a blocking class from those of its asynchronous counterpart.
+
+A derived method has the parameters and the docstring of the original: type checkers and editors get them
+through `ParamSpec`, and `help` and `inspect.signature` through its attributes. So the two forms of an API
+cannot differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from inspect import signature
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from allsource.storage.concurrency.loop_thread import LoopThread
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_R = TypeVar("_R")
+
+
+class Blocking:
+    """The base of a class whose methods call those of `_target`, which lives in the loop of `_thread`."""
+
+    _thread: LoopThread
+    _target: Any
+
+
+def blocking(
+    method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]], *, writes: bool = False
+) -> Callable[Concatenate[Blocking, _P], _T]:
+    """The form of a coroutine method that waits for the result. `writes`: see `LoopThread.request`."""
+    return _derived(method, lambda thread, call: thread.request(call, writes=writes))
+
+
+def iterating(
+    method: Callable[Concatenate[Any, _P], AsyncGenerator[_T, None]], *, batch: int = 1000
+) -> Callable[Concatenate[Blocking, _P], Iterator[_T]]:
+    """The form of a method that returns an iterator for `for`. It fetches `batch` items at a time."""
+    item = str(signature(method).return_annotation).removeprefix("AsyncGenerator[").removesuffix(", None]")
+    return _derived(method, lambda thread, items: thread.each(items, batch), f"Iterator[{item}]")
+
+
+def wrapping(
+    method: Callable[Concatenate[Any, _P], _T], wrapper: Callable[[LoopThread, _T], _R]
+) -> Callable[Concatenate[Blocking, _P], _R]:
+    """The form of a method that returns the result in the blocking class `wrapper`."""
+    return _derived(method, wrapper, wrapper.__name__)
+
+
+def constructor(init: Callable[Concatenate[_T, _P], None], doc: str) -> classmethod[_T, _P, _T]:
+    """A class method `connect` that takes the arguments of `__init__` and returns a new instance."""
+
+    def connect(cls: Any, /, *arguments: Any, **options: Any) -> Any:
+        return cls(*arguments, **options)
+
+    owner = init.__qualname__.rpartition(".")[0]
+    connect.__doc__, connect.__module__, connect.__qualname__ = doc, init.__module__, f"{owner}.connect"
+    vars(connect)["__signature__"] = signature(init).replace(return_annotation=owner)
+    return classmethod(connect)
+
+
+def _derived(
+    method: Callable[..., Any], finish: Callable[[LoopThread, Any], Any], returns: str = ""
+) -> Callable[..., Any]:
+    name = method.__name__
+
+    def forward(self: Blocking, /, *arguments: Any, **options: Any) -> Any:
+        # By name, because a subclass of the target may override the method.
+        return finish(self._thread, getattr(self._target, name)(*arguments, **options))
+
+    # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would mock a coroutine function.
+    for attribute in ("__name__", "__qualname__", "__module__", "__doc__", "__kwdefaults__"):
+        setattr(forward, attribute, getattr(method, attribute))
+    original = signature(method)
+    vars(forward)["__signature__"] = original.replace(
+        return_annotation=returns or original.return_annotation
+    )
+    return forward
