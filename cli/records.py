@@ -25,6 +25,8 @@ _BLANKS = re.compile(rb"[ \t]*+")
 _AFTER_OBJECT = b"\r\n{[\xef"
 _DEPTH_MAX = 100_000
 """Deeper than any parser accepts."""
+_EMPTY_ARRAYS_MAX = 200_000
+"""The limit for consecutive empty arrays. The size limit alone would take a minute to end endless ones."""
 
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -72,6 +74,8 @@ class Splitter:
         self._item = 0
         self._gap = 0
         """The size of the white space since the last record."""
+        self._empty_arrays = 0
+        """The number of empty arrays since the last record."""
         self._tried_line = 0
         self._rest = b""
         """The beginning of a record, of which `_scanned` bytes lead to the nesting level `_depth`."""
@@ -95,7 +99,7 @@ class Splitter:
                 break
             yield Record(text[at:end], place)
             self.line += text.count(b"\n", at, end)
-            self._scanned = self._depth = self._gap = 0
+            self._scanned = self._depth = self._gap = self._empty_arrays = 0
             self._item = place.item
             self._array = self._array and _After.ITEM
             at = end
@@ -109,7 +113,7 @@ class Splitter:
 
     def skip(self, count: int) -> None:
         """Pass over `count` such lines, which the caller has parsed."""
-        self.line, self._gap = self.line + count, 0
+        self.line, self._gap, self._empty_arrays = self.line + count, 0, 0
 
     def _skip_gap(self, text: bytes, at: int) -> int:
         end = _end_of(_GAP, text, at)
@@ -128,6 +132,11 @@ class Splitter:
         elif byte == b"]":
             if self._array is _After.COMMA:
                 raise InvalidRequest(f"line {self.line}: JSON allows no comma after an array's last item")
+            self._empty_arrays += self._array is _After.BRACKET
+            if self._empty_arrays > _EMPTY_ARRAYS_MAX:
+                raise InvalidRequest(
+                    f"line {self.line}: the input has more than {_EMPTY_ARRAYS_MAX:,} empty arrays in a row"
+                )
             self._array = None
         elif self._array is _After.ITEM:
             if byte != b",":

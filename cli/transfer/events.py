@@ -27,7 +27,7 @@ from allsource.cli.event_fields import (
 )
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.deletions import Removal
-from allsource.cli.transfer.foreign import FieldNames, time_in
+from allsource.cli.transfer.foreign import FieldNames, suggest_options, time_in
 from allsource.cli.transfer.lines import Stored, deletion_in_line, event_lines_in
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
@@ -86,7 +86,14 @@ class EventReader:
             found = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             # A redelivery may have other attributes, such as `traceparent`.
             return self._once(found, hash((found.event.type, found.event.data)))
-        check_keys(fields, _REQUIRED, _KEYS)
+        try:
+            check_keys(fields, _REQUIRED, _KEYS)
+        except InvalidRequest as error:
+            if in_export or self._names is not None:
+                raise
+            # Without a stream or a type, the other keys are not the problem.
+            missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
+            raise InvalidRequest(f"{[*missing, error.message][0]}. {suggest_options(fields, {})}") from None
         stream = string_in(fields, "stream")
         check_stream_id(stream)
         id_ = id_in(fields)
@@ -100,6 +107,12 @@ class EventReader:
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
+
+    def time_of(self, record: Record, fields: Fields, *, in_export: bool) -> int:
+        """The time that `read` will find. Raises `InvalidRequest`."""
+        if self._names is not None and not in_export:
+            return time_in(self._names.renamed(record, fields), "timestamp")
+        return time_in(fields, "time" if "specversion" in fields else "timestamp")
 
     def read_exported(self, text: bytes, first_line: int) -> list[Stored] | None:
         """What `read` returns for each of these lines of an export, parsed and validated by columns. None

@@ -1,52 +1,111 @@
-"""Finds the stream, type and time in the JSON objects of other programs. Pure."""
+"""Finds the stream, type and time in the objects and rows of other programs. Pure."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
 from decimal import Decimal, InvalidOperation
 
 from allsource.cli.event_fields import EVENT_KEYS, Fields, id_in, shown_json, string_in
 from allsource.cli.records import Record
 from allsource.node.http import rawjson
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.printable import printable
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001")))
 """For seconds, milliseconds, microseconds and nanoseconds: the lowest number that is taken as a Unix time
 in that unit, and the microseconds in it. Each covers the years 1973 to 5138."""
+_USUAL_NAMES = {
+    "stream": ("stream(id|name)?", "(aggregate|entity|originator)id", "subject|key", "(?!event).+id"),
+    "type": ("(event)?type", "event(name)?", "kind|action|topic|name|status", ".+type"),
+    "timestamp": ("timestamp|time|ts|at", "(created|occurred|recorded)(at|on)?", ".*(date|time|timestamp)"),
+}
+"""Patterns for the fields that may have each value, the likeliest first. They are only suggested."""
 
 
 class FieldNames:
     """Maps objects to the keys that `import` knows. `paths` holds, for some of the keys `stream`, `type`
-    and `timestamp`, the field that has the value; dots lead into nested objects.
+    and `timestamp`, the field that has the value; dots lead into nested objects. `time_format` is the
+    `strptime` format of the time.
 
     The first object decides for all. If its other keys are those of an event, they keep their meaning.
     Otherwise the whole object is the event's data, so nothing is dropped.
     """
 
-    def __init__(self, paths: Mapping[str, str]) -> None:
-        self._paths = {"stream": "stream", "type": "type", **paths}
+    def __init__(self, paths: Mapping[str, str], time_format: str | None = None) -> None:
+        self.paths = {"stream": "stream", "type": "type", **paths}
+        self._given = paths
+        self._time_format = time_format
         self._wraps: bool | None = None
 
     def renamed(self, record: Record, fields: Fields) -> Fields:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
-        named = {key: _value_at(fields, path) for key, path in self._paths.items()}
+        named = {key: _value_at(fields, path) for key, path in self.paths.items()}
+        if missing := [self.paths[key] for key, value in named.items() if not value]:
+            found = {key: path for key, path in self._given.items() if named[key]}
+            raise InvalidRequest(f"the field {missing[0]!r} is missing. {suggest_options(fields, found)}")
+        if self._time_format is not None:
+            named["timestamp"] = _in_iso_format(named, self._time_format)
         if named["stream"].isdigit():  # a numeric id
             named["stream"] = json.dumps(named["stream"].decode()).encode()
-        others = {key: value for key, value in fields.items() if key not in self._paths.values()}
+        others = {key: value for key, value in fields.items() if key not in self.paths.values()}
         if self._wraps is None:
             self._wraps = not _is_event(others)
         return {"data": record.text, **named} if self._wraps else {**others, **named}
 
 
 def _value_at(fields: Fields, path: str) -> bytes:
+    """The value of a field; empty if it is missing."""
     key, _, rest = path.partition(".")
     if path in fields:
         return fields[path]
     if rest and fields.get(key, b"")[:1] == b"{":
         return _value_at(rawjson.members(fields[key]), rest)
-    raise InvalidRequest(f"the field {path!r} is missing; the fields are {', '.join(list(fields)[:20])}")
+    return b""
+
+
+def _in_iso_format(fields: Fields, time_format: str) -> bytes:
+    raw = fields["timestamp"]
+    text = string_in(fields, "timestamp") if raw[:1] == b'"' else raw.decode()
+    try:
+        moment = datetime.strptime(text, time_format)
+    except (ValueError, re.error) as error:
+        raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}") from None
+    return json.dumps(moment.replace(tzinfo=moment.tzinfo or UTC).isoformat()).encode()
+
+
+def suggest_options(fields: Fields, given: Mapping[str, str]) -> str:
+    """Say which options would read this object. `given` are the paths that are known to be right."""
+    paths = list(_scalar_paths(fields, depth=3))
+    chosen = dict(given)
+    for key, patterns in _USUAL_NAMES.items():
+        matches = (
+            path
+            for pattern in patterns
+            for path in paths
+            if path not in chosen.values() and re.fullmatch(pattern, re.sub("[^a-z]", "", path.lower()))
+        )
+        chosen.setdefault(key, next(matches, ""))
+    stream, type_, time = (shlex.quote(chosen[key] or "FIELD") for key in _USUAL_NAMES)
+    keeps_times = f" (and --time {time} to keep the times)" if chosen["timestamp"] else ""
+    return printable(
+        f"To read another program's data, pass --stream {stream} --type {type_}{keeps_times}. The fields"
+        f" are {', '.join(path[:40] for path in paths[:20]) or 'missing'}"
+    )
+
+
+def _scalar_paths(fields: Fields, depth: int) -> Iterator[str]:
+    """The paths of the strings and numbers, the outer ones first."""
+    yield from (key for key, raw in fields.items() if raw[:1] == b'"' or raw[:1].isdigit())
+    for key, raw in fields.items():
+        if raw[:1] == b"{" and depth > 1:
+            with suppress(InvalidRequest):  # such as a duplicate key, which is valid in an event's data
+                yield from (f"{key}.{path}" for path in _scalar_paths(rawjson.members(raw), depth - 1))
 
 
 def _is_event(fields: Fields) -> bool:
@@ -75,6 +134,7 @@ def time_in(fields: Fields, key: str) -> int:
             found = 0
     if found <= 0:
         raise InvalidRequest(
-            f"the time must be after 1970, as a Unix time or {TIME_FORMS}, not {shown_json(raw)}"
+            f"the time must be after 1970, as a Unix time or {TIME_FORMS}, not {shown_json(raw)}. For"
+            " another form, pass --time with a --time-format such as '%d.%m.%Y %H:%M'"
         )
     return found

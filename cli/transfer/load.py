@@ -20,9 +20,10 @@ unless somebody removed lines. What follows a gap is stored only when the sectio
 from __future__ import annotations
 
 import asyncio
+import codecs
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -38,6 +39,7 @@ from allsource.cli.output import note, say
 from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
+from allsource.cli.transfer.csv_rows import as_json
 from allsource.cli.transfer.deletions import InputStreams, Removal
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.foreign import FieldNames
@@ -51,6 +53,7 @@ from allsource.cli.transfer.lines import (
     section_end_in,
 )
 from allsource.cli.transfer.progress import ProgressLine, counted
+from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
@@ -60,6 +63,14 @@ from allsource.storage.model.partition import is_reserved, partition_of
 
 _HELD_BYTES_MAX = 1 << 30
 """The limit for the lines after a gap that wait for a section end. No section is that large."""
+
+
+def _text_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
+    try:
+        "a".encode(name or "utf-8")  # `lookup` also knows codecs that are not for text
+    except LookupError:
+        raise click.BadParameter(f"{name!r} is not a text encoding; one is windows-1252") from None
+    return codecs.lookup(name).name if name else None
 
 
 @click.command("import")
@@ -81,9 +92,14 @@ _HELD_BYTES_MAX = 1 << 30
     "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
 )
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
-@click.option("--stream", metavar="FIELD", help="The field of foreign JSON that names the stream.")
-@click.option("--type", "type_", metavar="FIELD", help="The field of foreign JSON that has the event type.")
-@click.option("--time", metavar="FIELD", help="The field that has the time. Implies --keep-times.")
+@click.option("--stream", metavar="FIELD", help="The field or column that names the stream.")
+@click.option("--type", "type_", metavar="FIELD", help="The field or column that has the event type.")
+@click.option(
+    "--time", metavar="FIELD", help="The field or column that has the time. Implies --keep-times."
+)
+@click.option("--time-format", metavar="FORMAT", help="How --time is written, such as '%d.%m.%Y %H:%M'.")
+@click.option("--sort", is_flag=True, help="Sort the whole input by time first. Implies --keep-times.")
+@click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
 def load(
     target: Target,
     file: Path,
@@ -96,13 +112,17 @@ def load(
     stream: str | None,
     type_: str | None,
     time: str | None,
+    time_format: str | None,
+    sort: bool,
+    encoding: str | None,
 ) -> int:
-    """Import events from an export or other JSON.
+    """Import events from an export, other JSON, or CSV.
 
     FILE holds JSON objects, one after the other or in an array, and may be compressed with gzip or zstd.
     `-` is standard input. An object is a CloudEvent whose subject names its stream, or has the keys
     "stream", "type" and "data", and optionally "metadata" and "id". Unknown keys are an error. For the
-    objects of other programs, name their fields with --stream, --type and --time.
+    objects of other programs, name their fields with --stream, --type and --time. A row of a CSV file is
+    read like an object whose keys are the names in the header.
 
     Events keep their ids, types, data, metadata and order, and by default get new timestamps. Exported
     events keep their versions if their stream was empty. The export's deletions are applied, which needs
@@ -119,9 +139,11 @@ def load(
     """
     given = {"stream": stream, "type": type_, "timestamp": time}
     paths = {key: path for key, path in given.items() if path is not None}
+    if time_format is not None and time is None:
+        raise click.UsageError("--time-format needs --time, which names the field")
+    keep_times = keep_times or sort or time is not None
     if paths and keep_times:
         paths.setdefault("timestamp", "timestamp")
-    names, keep_times = FieldNames(paths) if paths else None, keep_times or time is not None
     command = Import(
         behind=behind,
         again=again,
@@ -129,7 +151,9 @@ def load(
         undelete=undelete,
         skip_deleted=skip_deleted,
         keep_times=keep_times,
-        names=names,
+        sort=sort,
+        encoding=encoding,
+        names=FieldNames(paths, time_format) if paths else None,
     )
     with _opened(file) as opened:
         try:
@@ -138,7 +162,7 @@ def load(
             so_far = f" (so far: {command.summary()})" if command.has_begun else ""
             raise click.ClickException(error.message + so_far) from None
         finally:
-            command.progress.end()
+            command.close()
             command.report_versions()
     say(command.summary())
     if (missing := command.missing()) and not skip_deleted:
@@ -170,6 +194,8 @@ class Import:
         undelete: bool = False,
         skip_deleted: bool = False,
         keep_times: bool = False,
+        sort: bool = False,
+        encoding: str | None = None,
         names: FieldNames | None = None,
     ) -> None:
         self.progress = ProgressLine("imported")
@@ -178,9 +204,10 @@ class Import:
         self._partial = partial
         self._undelete = undelete
         self._skip_deleted = skip_deleted
-        self._reader = EventReader(
-            lambda warning: note(f"allsource: {warning}"), names=names, keep_times=keep_times
-        )
+        self._encoding = encoding
+        self._columns = tuple(names.paths.values()) if names else ("stream", "type")
+        self._reader = EventReader(_warn, names=names, keep_times=keep_times)
+        self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or undelete)
         """Moving a mark gives its partition the current time, and says that the deletions are applied."""
         self._completeness = Completeness()
@@ -194,6 +221,11 @@ class Import:
     def has_begun(self) -> bool:
         """Whether there is anything to report."""
         return bool(self.progress.events or any(one.removed_from for one in self._storings))
+
+    def close(self) -> None:
+        self.progress.end()
+        if self._sorted is not None:
+            self._sorted.close()
 
     def summary(self) -> str:
         """What was done."""
@@ -244,18 +276,23 @@ class Import:
 
         size = os.fstat(file.fileno()).st_size
         async with target.connect() as client:
-            splitter = Splitter(text_bytes_max(await limits_of(client)))
-            source = ReadAhead(text_of(file), notify)
+            bytes_max = text_bytes_max(await limits_of(client))
+            splitter = Splitter(bytes_max)
+            source = ReadAhead(
+                as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify
+            )
             while (text := _taken(source, splitter)) is not None:
                 if text:
-                    await self._take(client, self._records(splitter, text))
+                    await self._receive(client, self._records(splitter, text))
                     self.progress.passed(
                         0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None
                     )
                 else:
                     await readable.wait()
                     readable.clear()
-            await self._take(client, splitter.feed(b"", last=True))
+            await self._receive(client, splitter.feed(b"", last=True))
+            for records in self._sorted.batches() if self._sorted else ():
+                await self._take(client, records)
         if not self._partial:
             self._check_end(is_blank=splitter.is_blank)
 
@@ -292,7 +329,13 @@ class Import:
             part.add(event)
         return True
 
-    async def _take(self, client: Client, records: Iterator[Record]) -> None:
+    async def _receive(self, client: Client, records: Iterator[Record]) -> None:
+        if self._sorted is None:
+            await self._take(client, records)
+        else:
+            self._sorted.add(records)
+
+    async def _take(self, client: Client, records: Iterable[Record]) -> None:
         try:
             for record in records:
                 self._last_line = record.place.line
@@ -413,6 +456,10 @@ class Import:
                 f"line {self._last_line}: the export lacks its cursor lines. If you removed them on"
                 " purpose, pass --partial"
             )
+
+
+def _warn(warning: str) -> None:
+    note(f"allsource: {warning}")
 
 
 def _undeleted(storing: Storing) -> int:

@@ -31,21 +31,23 @@ _ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")
 _UNSUPPORTED = {b"BZh": "bzip2", b"\xfd7zX": "xz", b"PK\x03\x04": "zip", b"\x04\x22\x4d\x18": "lz4"}
 
 
-def text_of(file: BufferedIOBase) -> Iterator[bytes]:
-    """Yield the file's text. Raises `InvalidRequest` if it is corrupt or its compression is cut off."""
+def text_of(file: BufferedIOBase, encoding: str | None = None) -> Iterator[bytes]:
+    """Yield the file's text. `encoding` applies unless the text has the marks of a Unicode encoding. Raises
+    `InvalidRequest` if the text is corrupt or its compression is cut off."""
     start, blocks = _peek(iter(lambda: file.read1(_BLOCK), b""))
     for magic, name in _UNSUPPORTED.items():
         if start.startswith(magic):
             raise InvalidRequest(
                 f"the input is compressed with {name}, but only gzip and zstd are read: decompress it into"
-                " a pipe to `allsource import -`"
+                " a pipe to `allsource import -`" + ". Save a workbook as CSV" * (name == "zip")
             )
     if start.startswith(_GZIP):
         blocks = _from_gzip(blocks)
     elif start.startswith(_ZSTD):
         blocks = _from_zstd(blocks)
     start, blocks = _peek(blocks)
-    encoding = encoding_of(start)
+    if (detected := encoding_of(start)) != "utf-8" or encoding is None:
+        encoding = detected
     yield from blocks if encoding.startswith("utf-8") else _in_utf8(blocks, encoding)
 
 

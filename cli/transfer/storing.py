@@ -140,8 +140,8 @@ class Storing:
         if one.timestamp_us < before.timestamp_us:
             error = InvalidRequest(
                 f"its time {rfc3339(one.timestamp_us)} is before that of {before.place}, which is also in"
-                f" partition {partition}. Times never decrease in a partition: sort the input by time, or"
-                " import it with new times"
+                f" partition {partition}. Times never decrease in a partition: pass --sort, or"
+                " import the events with new times"
             )
             raise at_line(one.place, error)
         self._latest[partition] = one

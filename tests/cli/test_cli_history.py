@@ -108,3 +108,64 @@ def test_a_time_is_a_text_or_a_unix_time_in_any_unit(raw):
 def test_an_ambiguous_or_impossible_time_is_rejected(raw):
     with pytest.raises(InvalidRequest):
         time_in({"t": raw.encode()}, "t")
+
+
+def test_sorting_keeps_the_order_of_equal_times_and_a_repeated_import_adds_nothing(cli):
+    tie = {**dated(3)[0], "data": "second"}
+    for _ in range(2):
+        assert cli.load(lines(*dated(5, 3), tie, *dated(1)), "--sort")[0] == 0
+    assert cli.data() == [1, 3, "second", 5]
+
+
+def test_sorting_stores_nothing_if_a_time_is_missing(cli):
+    status, printed = cli.load(lines(*dated(1), event(2)), "--sort")
+    assert (status, "line 2" in printed, cli.events()) == (1, True, [])
+
+
+def test_a_sorted_export_keeps_its_times_versions_and_deletions_in_fewer_partitions(
+    tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setattr("allsource.cli.transfer.sorting.BATCH_BYTES", 1000)
+
+    def stored(client):
+        return sorted((one.stream, one.version, one.id, one.data, one.timestamp) for one in client.scan())
+
+    with MemoryNode() as node, node.blocking_client() as client:
+        for number in range(60):
+            client.append(f"s{number % 12}", NewEvent.json("T", number))
+        client.truncate("s1", before=3)
+        client.delete("s2")
+        client.append("s2", NewEvent.json("T", "reopened"))
+        original = stored(client)
+        assert Commands(node, tmp_path, capsys)("export", tmp_path / "export")[0] == 0
+    export = (tmp_path / "export").read_bytes().splitlines(keepends=True)
+    with MemoryNode(partitions=1) as node, node.blocking_client() as client:
+        target = Commands(node, tmp_path, capsys)
+        for damaged in (export[:-1], export[:5] + export[6:], export * 2):
+            assert (target.load(b"".join(damaged), "--sort")[0], stored(client)) == (1, [])
+        for _ in range(2):
+            assert target.load(b"".join(export), "--sort")[0] == 0
+            assert stored(client) == original
+
+
+@pytest.mark.parametrize(
+    ("foreign", "options"),
+    [
+        (
+            {"eventId": "1", "streamId": "s", "eventType": "T", "data": {}},
+            "--stream streamId --type eventType",
+        ),
+        ({"order": {"id": "s"}, "kind": "T"}, "--stream order.id --type kind"),
+        ({"stream": "s", "type": "T", "total": 5}, "--stream stream --type type"),
+    ],
+)
+def test_foreign_json_gives_the_options_that_read_it(cli, foreign, options):
+    status, printed = cli.load(lines(foreign))
+    assert (status, options in printed) == (1, True)
+    assert cli.load(lines(foreign), *options.split())[0] == 0
+    assert [one.type for one in cli.events()] == ["T"]
+
+
+def test_endless_empty_arrays_are_rejected(cli):
+    status, printed = cli.load(b"[]\n" * 200_001)
+    assert (status, "line 200001" in printed) == (1, True)

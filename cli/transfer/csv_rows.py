@@ -1,0 +1,201 @@
+"""Converts CSV to JSON lines, so that `import` reads a row like any other object. Pure.
+
+Each row becomes an object on the line where the row begins, so errors name the right line. A cell is text,
+and is never taken for a number or a date. The exception is a table with a column `data`, in which the
+columns of an event have their usual types (`_event_value`).
+
+The header is the first row that has the wanted columns, which also determines the delimiter. Spreadsheets
+put titles above it, and write empty rows and columns.
+"""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain
+from typing import NamedTuple
+
+import msgspec
+
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.json_text import check_json
+
+_DELIMITERS = ",;\t|"
+_HEADER_BYTES_MAX = 1 << 16
+"""How far into the input the header is searched."""
+_LINE = re.compile(rb"[^\r\n]*+(?:\r\n?|\n)")
+_JSON_START = re.compile(rb'(?:\s|\xef\xbb\xbf)*+(?:\{|\[\s*+(?:[\[\]{"]|$))')
+_JSON_CELL = re.compile(r'\s*(?:\{\s*["}]|\[)')
+_OPTIONAL = frozenset(("id", "metadata", "encoding", "metadata_encoding", "version"))
+
+_encode = msgspec.json.Encoder().encode
+
+
+class _Header(NamedTuple):
+    line: int
+    delimiter: str
+    names: list[str]
+    is_padded: bool
+    """Whether a space follows each delimiter."""
+
+
+def as_json(
+    blocks: Iterator[bytes], wanted: Collection[str], bytes_max: int, warn: Callable[[str], object]
+) -> Iterator[bytes]:
+    """Yield the text as JSON lines if it is CSV, and otherwise unchanged. `wanted` are the columns that
+    the import needs. Raises `InvalidRequest` after the rows before the invalid one."""
+    start, header = b"", None
+    for block in blocks:
+        start += block
+        if _JSON_START.match(start):
+            yield from chain([start], blocks)
+            return
+        header = _header_with(wanted, start[: max(start.rfind(b"\n"), start.rfind(b"\r")) + 1])
+        if header or len(start) >= _HEADER_BYTES_MAX:
+            break
+    header = header or _header_with(wanted, start + b"\n") or _likely_header(start)
+    if header is None:
+        yield from chain([start], blocks)
+        return
+    above = _LINE.findall(start)[: header.line - 1]
+    if any(re.search(rb"\w", line) and not re.match(rb"\W*sep=", line) for line in above):
+        warn(f"the header is line {header.line}; the text above it is not imported")
+    yield from _objects(_Lines(chain([start], blocks), bytes_max), header, wanted)
+
+
+def _headers(start: bytes) -> Iterator[_Header]:
+    """Each of the first lines, split at each delimiter that occurs in it."""
+    for number, line in enumerate(_LINE.findall(start[:_HEADER_BYTES_MAX]), 1):
+        if _JSON_START.match(line):  # JSON after other text, which the JSON reader reports
+            return
+        text = line.removeprefix(codecs.BOM_UTF8).decode(errors="replace")
+        for delimiter in filter(text.__contains__, _DELIMITERS):
+            cells = next(csv.reader([text], delimiter=delimiter, skipinitialspace=True))
+            is_padded = text.count(delimiter + " ") >= len(cells) - 1
+            yield _Header(number, delimiter, [cell.strip() for cell in cells], is_padded)
+
+
+def _header_with(wanted: Collection[str], start: bytes) -> _Header | None:
+    return next((header for header in _headers(start) if {*wanted} <= {*header.names}), None)
+
+
+def _likely_header(start: bytes) -> _Header | None:
+    """The first full row of the most common shape. Reading on gives an error that lists its columns."""
+    rows = [header for header in _headers(start) if sum(map(bool, header.names)) > 1]
+    shapes = Counter((row.delimiter, len(row.names)) for row in rows)
+    usual = max(shapes, key=lambda shape: (shapes[shape], shape[1]), default=None)
+    if usual is None or shapes[usual] < 2:
+        return None
+    return next(row for row in rows if (row.delimiter, len(row.names)) == usual)
+
+
+class _Lines:
+    """The lines of a text, for `csv.reader`."""
+
+    def __init__(self, blocks: Iterator[bytes], bytes_max: int) -> None:
+        self.number = 0
+        self.row_bytes = 0
+        """The size of the current row, which the caller resets."""
+        self.would_wait = False
+        """Whether the next line needs another block."""
+        self.bytes_max = bytes_max
+        self._blocks = blocks
+
+    def __iter__(self) -> Iterator[str]:
+        rest, ended_in_cr = b"", False
+        for block in filter(None, self._blocks):
+            text = rest + block
+            lines = text.splitlines(keepends=True)
+            if ended_in_cr and lines[0] == b"\n":  # the rest of a line break
+                del lines[0]
+            rest = b"" if text.endswith((b"\r", b"\n")) else lines.pop()
+            ended_in_cr = text.endswith(b"\r")
+            for index, line in enumerate(lines, 1):
+                self.would_wait = index == len(lines)
+                yield self._decoded(line)
+            self._check_size(self.row_bytes + len(rest))
+        if rest:
+            yield self._decoded(rest)
+
+    def _decoded(self, line: bytes) -> str:
+        self.number += 1
+        self.row_bytes += len(line)
+        self._check_size(self.row_bytes)
+        try:
+            return line.decode("utf-8-sig")
+        except UnicodeDecodeError as error:
+            raise InvalidRequest(
+                f"the text is not UTF-8 (it has the byte 0x{line[error.start]:02X}). Name its encoding,"
+                ' such as --encoding windows-1252, or save it as "CSV UTF-8"'
+            ) from None
+
+    def _check_size(self, size: int) -> None:
+        if size > self.bytes_max:
+            raise InvalidRequest(
+                f"the row has more than {self.bytes_max:,} bytes, which no append can hold"
+                " (limits.append_bytes_max). A quotation mark may be unclosed"
+            )
+
+
+def _objects(lines: _Lines, header: _Header, wanted: Collection[str]) -> Iterator[bytes]:
+    source = iter(lines)
+    for _ in range(header.line):
+        next(source)
+    yield b"\n" * (header.line - 1)
+    if twice := [name for name, count in Counter(header.names).items() if name and count > 1]:
+        raise InvalidRequest(f"two columns have the name {twice[0]!r}: rename one")
+    csv.field_size_limit(max(csv.field_size_limit(), lines.bytes_max))
+    rows = csv.reader(source, delimiter=header.delimiter, skipinitialspace=header.is_padded, strict=True)
+    text, written = bytearray(b"\n"), header.line
+    try:
+        for cells in rows:
+            text += _object_of(cells, header.names, wanted) + b"\n" * (lines.number - written)
+            written, lines.row_bytes = lines.number, 0
+            if lines.would_wait or len(text) >= _HEADER_BYTES_MAX:
+                yield bytes(text)
+                text.clear()
+    except csv.Error as error:
+        yield bytes(text)
+        raise InvalidRequest(f"the row is cut off, or its quotation marks do not match ({error})") from None
+    except InvalidRequest:
+        yield bytes(text)
+        raise
+    yield bytes(text)
+
+
+def _object_of(cells: list[str], names: list[str], wanted: Collection[str]) -> bytes:
+    """The row as a JSON object; nothing for an empty row, or the header of a concatenated file."""
+    stripped = [cell.strip() for cell in cells]
+    if not any(stripped) or stripped == names:
+        return b""
+    row: dict[str, object] = {}
+    for index, cell in enumerate(cells):
+        if index < len(names) and (name := names[index]):
+            row[name] = stripped[index] if name in wanted else cell
+        elif stripped[index]:
+            raise InvalidRequest(
+                f"column {index + 1} has the value {cell[:40]!r}, but no name in the header. Name it, or"
+                " quote the cell that contains the delimiter"
+            )
+    if missing := [name for name in names[len(cells) :] if name]:
+        raise InvalidRequest(f"the row ends before the column {missing[0]!r}; the input may be cut off")
+    if "data" in row:
+        row = {
+            name: cell if name in wanted else _event_value(name, str(cell))
+            for name, cell in row.items()
+            if cell or name not in _OPTIONAL
+        }
+    return _encode(row)
+
+
+def _event_value(name: str, cell: str) -> object:
+    if name in ("data", "metadata") and _JSON_CELL.match(cell):
+        check_json(cell.encode(), f"the cell in column {name!r}")
+        # Outside strings, a line break is white space. Here it would shift the line numbers.
+        return msgspec.Raw(re.sub("[\r\n]", " ", cell.strip()))
+    if name == "version" and re.fullmatch("0|[1-9][0-9]*", cell):
+        return msgspec.Raw(cell)
+    return cell

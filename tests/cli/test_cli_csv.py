@@ -1,0 +1,128 @@
+"""`allsource import` of CSV files."""
+
+import itertools
+import json
+
+import pytest
+
+from allsource.cli.transfer.csv_rows import as_json
+from allsource.client import InvalidRequest
+from tests.cli.test_cli_import import cli
+
+__all__ = ["cli"]
+
+ROWS = [
+    {"order": "007", "event": "Paid", "note": 'a "b", c; d', "total": "1,50"},
+    {"order": "8", "event": "Sent", "note": "Zoë\nb", "total": ""},
+]
+PLAIN = 'order,event,note,total\n007,Paid,"a ""b"", c; d","1,50"\n8,Sent,"Zoë\nb",\n'
+SAVED = {
+    "plain": PLAIN,
+    "byte order mark": "\ufeff" + PLAIN,
+    "no last line break": PLAIN.rstrip("\n"),
+    "windows": PLAIN.replace("\n0", "\r\n0").replace("\n8", "\r\n8"),
+    "classic mac": PLAIN.replace("\n0", "\r0").replace("\n8", "\r8"),
+    "semicolons": 'sep=;\norder;event;note;total\n007;Paid;"a ""b"", c; d";1,50\n8;Sent;"Zoë\nb";\n',
+    "tabs": 'order\tevent\tnote\ttotal\n007\tPaid\t"a ""b"", c; d"\t1,50\n8\tSent\t"Zoë\nb"\t\n',
+    "title": "Orders, March,,\n,,,\n" + PLAIN + ",,,\n\n",
+    "empty columns": ',order,event,note,total,\n,007,Paid,"a ""b"", c; d","1,50",\n,8,Sent,"Zoë\nb",,\n',
+    "spaces": 'order, event, note, total\n007 , Paid, "a ""b"", c; d", "1,50"\n8, Sent, "Zoë\nb",\n',
+    "concatenated": PLAIN.replace("\n8", "\n\ufefforder,event,note,total\n8"),
+}
+OPTIONS = ("--stream", "order", "--type", "event")
+
+
+def converted(blocks, wanted=("order", "event")):
+    return as_json(iter(blocks), wanted, 1000, lambda _: None)
+
+
+@pytest.mark.parametrize("size", [1, 7, 1000])
+@pytest.mark.parametrize("form", SAVED)
+def test_every_saved_form_gives_the_same_rows(form, size):
+    text = SAVED[form].encode()
+    lines = b"".join(converted(text[at : at + size] for at in range(0, len(text), size))).splitlines()
+    assert [json.loads(line) for line in lines if line] == ROWS
+    assert len(lines) == len(text.splitlines())
+
+
+def test_a_row_is_passed_on_before_the_next_one_arrives():
+    def blocks():
+        yield b"order,event\n1,Paid\n"
+        pytest.fail("the reader waits for more input")
+
+    assert any(b"Paid" in text for text in converted(blocks()))
+
+
+@pytest.mark.parametrize("endless", [b"x" * 100, b"x\n" * 50])
+def test_an_endless_row_is_rejected(endless):
+    with pytest.raises(InvalidRequest, match="1,000 bytes"):
+        list(converted(itertools.chain([b'order,event\n1,"'], itertools.repeat(endless))))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_a_row_becomes_the_data_and_a_repeated_import_adds_nothing(cli, encoding):
+    for _ in range(2):
+        assert cli.load(PLAIN.encode(encoding), *OPTIONS)[0] == 0
+    assert [(one.type, one.json()) for one in cli.events("007")] == [("Paid", ROWS[0])]
+    assert cli.data("8") == [ROWS[1]]
+
+
+def test_a_legacy_encoding_must_be_named(cli):
+    status, printed = cli.load(PLAIN.encode("cp1252"), *OPTIONS)
+    assert (status, "line 3" in printed, "--encoding" in printed) == (1, True, True)
+    assert cli.load(PLAIN.encode("cp1252"), *OPTIONS, "--encoding", "windows-1252")[0] == 0
+    assert cli.data("007") + cli.data("8") == ROWS
+    assert cli.load(b"", "--encoding", "base64")[0] == 2
+
+
+def test_the_columns_of_an_event_keep_their_meaning(cli):
+    text = b'stream,type,version,data,metadata,id\ns,T,1,"{""n"":\n1.50}","{""by"":""x""}",\ns,T,2,007,,\n'
+    assert cli.load(text)[0] == 0
+    assert [(one.data, one.metadata) for one in cli.events()] == [
+        (b'{"n": 1.50}', b'{"by":"x"}'),
+        (b'"007"', b""),
+    ]
+
+
+@pytest.mark.parametrize(
+    "row", [b"s,T,1,5", b"s,T", b's,T,"cut', b's,T,"a"b', b's,T,"{""a"":"', b",,Total"]
+)
+def test_an_invalid_row_names_its_line_and_the_rows_before_it_are_stored(cli, row):
+    status, printed = cli.load(b'stream,type,data\ns,T,"two\nlines"\n' + row)
+    assert (status, "line 4" in printed, cli.data()) == (1, True, ["two\nlines"])
+
+
+def test_json_after_a_line_of_text_is_not_taken_for_csv():
+    text = b"connected\n" + b'{"a": 1, "b": 2}\n' * 3
+    assert b"".join(converted([text])) == text
+
+
+def test_two_columns_with_one_name_are_rejected(cli):
+    status, printed = cli.load(b"stream,type,data,data\ns,T,1,2\n")
+    assert (status, "'data'" in printed, cli.events()) == (1, True, [])
+
+
+def test_text_above_the_header_is_reported(cli):
+    status, printed = cli.load(SAVED["title"].encode(), *OPTIONS)
+    assert (status, "line 3" in printed) == (0, True)
+
+
+def test_unknown_columns_give_the_options_that_read_them(cli):
+    status, printed = cli.load(b"Report;;\nOrder ID;Event;Date\n7;Paid;2021-03-04\n")
+    assert (status, "--stream 'Order ID' --type Event" in printed, "--time Date" in printed) == (
+        1,
+        True,
+        True,
+    )
+
+
+def test_an_ambiguous_date_needs_its_format(cli):
+    text, options = b"order,event,day\ns,Late,05/03/2021\ns,Early,04/03/2021\n", (*OPTIONS, "--time", "day")
+    status, printed = cli.load(text, *options)
+    assert (status, "--time-format" in printed) == (1, True)
+    assert cli.load(text, *options, "--time-format", "%Y")[0] == 1
+    assert cli.load(text, *options, "--time-format", "%d/%m/%Y", "--sort")[0] == 0
+    assert [(one.type, f"{one.timestamp:%F}") for one in cli.events()] == [
+        ("Early", "2021-03-04"),
+        ("Late", "2021-03-05"),
+    ]
