@@ -72,11 +72,11 @@ class CutParticipant:
         )
 
     async def _read(self, member: ServingNode, *, drain: bool) -> list[int | None]:
-        driver, barriers = member.driver, {}
+        replica, barriers = member.replica, {}
         for partition in range(self._partitions):
-            if driver.is_leader(partition):
+            if replica.is_leader(partition):
                 barriers[partition] = barrier = _Barrier()
-                driver.read(partition, barrier, driver.next_index(partition) - 1 if drain else 0)
+                member.driver.read(partition, barrier, replica.next_index(partition) - 1 if drain else 0)
         if barriers:
             await asyncio.wait([barrier.ended for barrier in barriers.values()], timeout=HOLD_S)
         return [barriers[p].index if p in barriers else None for p in range(self._partitions)]

@@ -1,8 +1,8 @@
 """The shell around the consensus core: the only code that carries out its decisions.
 
 `MultiRaft` decides and does no I/O. This module uses `Storage`, the peer connections and the clock, and
-decides nothing. Inputs (messages, heartbeats, connection events, finished syncs) go to the core
-immediately. `carry_out` then takes the next `Ready`, executes its fields in order, and *returns* an
+decides nothing. Inputs go to the core immediately, through this module if a full disk changes their
+effect. `carry_out` then takes the next `Ready`, executes its fields in order, and *returns* an
 `Outcome` instead of invoking callbacks. The caller (`node.replica.driver`) acts on it before asking for
 more. If anything raises, a decision was only partly carried out, and the replica must not be used again.
 
@@ -143,7 +143,9 @@ class Replica:
         """What the heartbeats report about this node's traffic."""
         self.sent_groups: Sequence[GroupStatus] = ()
         """The groups in the latest heartbeat that was sent."""
+        # Bound directly, because they run for each request.
         self.is_leader = core.is_leader
+        self.is_complete = core.is_complete
         self.can_propose = core.can_propose
         self.entry_term = core.entry_term
         self.lineage = core.lineage
@@ -166,26 +168,10 @@ class Replica:
     def beat(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat. Raises `ProtocolViolation`."""
         self.core.receive_beat(peer, beat, self._clock())
-        if self._unwritten is not None:
-            self._note_leaders(peer, beat)
-
-    def _note_leaders(self, peer: str, beat: Heartbeat) -> None:
-        """Update the registry directly while the node is stuck and takes no `Ready` from the core."""
-        for line in beat.groups:
-            if line.leader == peer:
-                self.registry.record_leader(line.partition, peer, line.term)
-
-    def connected(self, peer: str) -> None:
-        """Both our connections to the peer finished their handshakes."""
-        self.core.peer_connected(peer, self._clock())
-
-    def lost(self, peer: str) -> None:
-        """EOF or reset on a connection with the peer."""
-        self.core.peer_lost(peer, self._clock())
-
-    def refused(self, peer: str) -> None:
-        """The peer's address refuses connections."""
-        self.core.peer_refused(peer, self._clock())
+        if self._unwritten is not None:  # no `Ready` updates the registry while the node is stuck
+            for status in beat.groups:
+                if status.leader == peer:
+                    self.core.registry.record_leader(status.partition, peer, status.term)
 
     def tick(self) -> None:
         """Time has passed."""
@@ -194,24 +180,7 @@ class Replica:
                 self.core.link_traffic(peer, self._links.traffic(peer), self._clock())
             self.core.tick(self._clock())
 
-    def persisted(self, number: int) -> None:
-        """Everything up to write `number` is durable."""
-        self.core.persisted(number, self._clock())
-
     # -- requests from the node
-
-    def read(self, partition: int, context: object, min_index: int) -> None:
-        """Request a read barrier. The result appears in the `reads` of a later outcome."""
-        self.core.read(partition, context, min_index, self._clock())
-
-    def hand_over(self) -> bool:
-        """Transfer every leadership before shutdown. True when none is left to transfer."""
-        return self.core.hand_over(self._clock())
-
-    def yield_leadership(self, yields: bool) -> None:
-        """If `yields`, lead only where no other replica can (the disk is nearly full); otherwise follow
-        placement."""
-        self.core.yield_leadership(yields, self._clock())
 
     def quarantine(self, partition: int, reason: str) -> None:
         """Stop serving a partition in which a corrupt record was found."""

@@ -1,8 +1,4 @@
-"""Builds a `ServingNode` from its components, without starting it.
-
-One dependency is circular: the driver calls the `ServingNode`, whose request paths call the driver. So the
-driver receives a factory for the `ServingNode`.
-"""
+"""Builds a `ServingNode` from its components, without starting it."""
 
 from __future__ import annotations
 
@@ -141,127 +137,6 @@ def build_member(context: ReplicaContext) -> ServingNode:
     states = damage.states()
     core = _build_core(context, present, copies.kept, states)
     cluster_clock = ClusterClock()
-
-    def work(driver: Driver[ServingNode]) -> ServingNode:
-        entries = RecentEntries(storage)
-        pages = Pages(storage, entries, settings.limits)
-        service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
-        disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
-        clock = ClockWatch(
-            context.node_id,
-            cluster_clock,
-            clocks.steady,
-            clocks.wall,
-            lambda: max((group.log.last_timestamp_us for group in core.groups.values()), default=0),
-            log,
-        )
-        reconciler = Reconciler(
-            context.node_id,
-            present,
-            copies,
-            storage,
-            driver,
-            pages,
-            damage,
-            log,
-            ahead=core.peer_ahead,
-            ask=lambda peer, question, reply: context.network.request(
-                peer, question, MAP_TIMEOUT_MS, reply
-            ),
-            remember=map_store.remember,
-            left=map_store.left,
-        )
-        controller = Controller(
-            service.submit,
-            reconciler,
-            core,
-            lambda: [node.id for node in core.registry.healthy_nodes()],
-            context.node_id,
-            context.loop,
-            log,
-            highest_copy(state for partition, state in states.items() if partition != present.control),
-            read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
-            locate=map_store.locate,
-        )
-        retention = Retention(
-            storage,
-            driver.replica,
-            core.groups,
-            service.submit,
-            refusal=context.deletion_refusal,
-            steady_us=clocks.steady,
-            earliest_us=lambda: _earliest_us(cluster_clock, clocks, len(reconciler.map.members)),
-            timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-            log=log,
-        )
-        activity = ActivityRecorder(
-            driver.replica,
-            context.instruments,
-            storage.properties,
-            cluster_clock,
-            steady_us=clocks.steady,
-            wall_us=clocks.wall,
-            log=log,
-        )
-        return ServingNode(
-            driver,
-            service,
-            batcher,
-            pages,
-            damage,
-            reconciler,
-            controller,
-            log_ends=log_ends_of(states),
-            promises_last=settings.durability == "fsync",
-            peers=PeerWatch(core, context.network.renew, context.instruments, log),
-            rounds=Rounds(
-                (
-                    disk.look,
-                    clock.look,
-                    reconciler.look,
-                    controller.look,
-                    retention.look,
-                    activity.tick,
-                    lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
-                ),
-                settings.heartbeat_interval_ms / 1000,
-                context.loop,
-            ),
-            scrub=Scrub(
-                storage,
-                settings.partitions + 1,
-                lambda partition: partition in core.groups,
-                driver.quarantine,
-                settings.storage.scrub_bytes_per_s,
-                call_later=context.loop.call_later,
-                now_s=lambda: clocks.wall() / 1e6,
-                log=log,
-            ),
-            scavenger=Scavenger(
-                storage,
-                driver.replica,
-                copies.kept,
-                settings.scavenge,
-                submit=service.submit,
-                quarantine=driver.quarantine,
-                refusal=context.deletion_refusal,
-                apply_policies=retention.apply_now,
-                map_version=lambda: reconciler.map.version,
-                loop=context.loop,
-                steady_us=clocks.steady,
-                wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-                log=log,
-            ),
-            retention=retention,
-            leadership_log=LeadershipLog(log.info, context.loop.call_later),
-            activity=activity,
-            cluster_clock=cluster_clock,
-            clock_watch=clock,
-            clock=clocks.steady,
-            instruments=context.instruments,
-            log=log,
-        )
-
     driver = Driver(
         core,
         storage,
@@ -270,12 +145,126 @@ def build_member(context: ReplicaContext) -> ServingNode:
         loop=context.loop,
         clock=clocks.steady,
         suspicion_us=settings.suspicion_timeout_ms * 1000,
-        work=work,
         sync_inline=storage.sync_is_short,
         wall_us=clocks.wall,
         has_many_users=context.has_many_users,
     )
-    return driver.work
+    entries = RecentEntries(storage)
+    pages = Pages(storage, entries, settings.limits)
+    service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
+    disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
+    clock = ClockWatch(
+        context.node_id,
+        cluster_clock,
+        clocks.steady,
+        clocks.wall,
+        lambda: max((group.log.last_timestamp_us for group in core.groups.values()), default=0),
+        log,
+    )
+    reconciler = Reconciler(
+        context.node_id,
+        present,
+        copies,
+        storage,
+        driver,
+        pages,
+        damage,
+        log,
+        ahead=core.peer_ahead,
+        ask=lambda peer, question, reply: context.network.request(peer, question, MAP_TIMEOUT_MS, reply),
+        remember=map_store.remember,
+        left=map_store.left,
+    )
+    controller = Controller(
+        service.submit,
+        reconciler,
+        core,
+        lambda: [node.id for node in core.registry.healthy_nodes()],
+        context.node_id,
+        context.loop,
+        log,
+        highest_copy(state for partition, state in states.items() if partition != present.control),
+        read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
+        locate=map_store.locate,
+    )
+    retention = Retention(
+        storage,
+        driver.replica,
+        core.groups,
+        service.submit,
+        refusal=context.deletion_refusal,
+        steady_us=clocks.steady,
+        earliest_us=lambda: _earliest_us(cluster_clock, clocks, len(reconciler.map.members)),
+        timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
+        log=log,
+    )
+    activity = ActivityRecorder(
+        driver.replica,
+        context.instruments,
+        storage.properties,
+        cluster_clock,
+        steady_us=clocks.steady,
+        wall_us=clocks.wall,
+        log=log,
+    )
+    return ServingNode(
+        driver,
+        service,
+        batcher,
+        pages,
+        damage,
+        reconciler,
+        controller,
+        log_ends=log_ends_of(states),
+        promises_last=settings.durability == "fsync",
+        peers=PeerWatch(core, context.network.renew, context.instruments, log),
+        rounds=Rounds(
+            (
+                disk.look,
+                clock.look,
+                reconciler.look,
+                controller.look,
+                retention.look,
+                activity.tick,
+                lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
+            ),
+            settings.heartbeat_interval_ms / 1000,
+            context.loop,
+        ),
+        scrub=Scrub(
+            storage,
+            settings.partitions + 1,
+            lambda partition: partition in core.groups,
+            driver.quarantine,
+            settings.storage.scrub_bytes_per_s,
+            call_later=context.loop.call_later,
+            now_s=lambda: clocks.wall() / 1e6,
+            log=log,
+        ),
+        scavenger=Scavenger(
+            storage,
+            driver.replica,
+            copies.kept,
+            settings.scavenge,
+            submit=service.submit,
+            quarantine=driver.quarantine,
+            refusal=context.deletion_refusal,
+            apply_policies=retention.apply_now,
+            map_version=lambda: reconciler.map.version,
+            loop=context.loop,
+            steady_us=clocks.steady,
+            wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
+            log=log,
+        ),
+        retention=retention,
+        leadership_log=LeadershipLog(log.info, context.loop.call_later),
+        activity=activity,
+        cluster_clock=cluster_clock,
+        clock_watch=clock,
+        clock=clocks.steady,
+        instruments=context.instruments,
+        log=log,
+    )
 
 
 def _earliest_us(cluster_clock: ClusterClock, clocks: Clocks, members: int) -> int:
@@ -332,22 +321,23 @@ def _build_core(
 
 def _build_requests(
     context: ReplicaContext,
-    driver: Driver[ServingNode],
+    driver: Driver,
     entries: RecentEntries,
     pages: Pages,
     cluster_clock: ClusterClock,
 ) -> tuple[Service, Batcher]:
     """Build the request paths: routing, writes and reads."""
     settings, instruments, clocks = context.settings, context.instruments, context.clocks
+    replica, core = driver.replica, driver.replica.core
     faults = Faults(context.log, instruments, clocks.steady)
     router = RequestRouter(
-        driver.replica.registry,
+        core.registry,
         context.node_id,
-        leads=driver.is_leader,
-        hosts=driver.hosts,
-        hands_over=driver.is_handing_over,
+        leads=core.is_leader,
+        hosts=replica.hosts,
+        hands_over=replica.is_handing_over,
     )
-    wait_queue = WaitQueue(driver.leader_of, instruments, min(settings.limits.queue_capacity, WAITING_MAX))
+    wait_queue = WaitQueue(core.leader_of, instruments, min(settings.limits.queue_capacity, WAITING_MAX))
     forwarding = Forwarding(context.network, router, instruments, clocks.steady, wait_queue.retry)
     batcher = Batcher(
         driver,
@@ -368,7 +358,7 @@ def _build_requests(
     reads = Reads(
         driver,
         pages,
-        GroupHost(pages, settings.partitions, driver.replica.term_of, clocks.steady),
+        GroupHost(pages, settings.partitions, core.term_of, clocks.steady),
         instruments,
         retry=wait_queue.retry,
         now_us=clocks.steady,

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from math import ceil
-from typing import Generic, ParamSpec, Protocol, TypeVar
+from typing import ParamSpec, Protocol, TypeVar
 
 from allsource.cluster.consensus.messages import Heartbeat, Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.multiraft import MultiRaft
@@ -59,11 +59,12 @@ class Work(Protocol):
         """End the process at once, because the core or the storage has violated an invariant."""
 
 
-_W = TypeVar("_W", bound=Work)
+class Driver:
+    """Schedules one node's consensus work on the event loop. All input goes through the driver; queries go
+    directly to its `replica`."""
 
-
-class Driver(Generic[_W]):
-    """Schedules one node's consensus work on the event loop. Its outcomes go to `work`."""
+    work: Work
+    """Receives the outcomes. It needs the driver itself, so the caller sets it before `start`."""
 
     def __init__(
         self,
@@ -75,17 +76,14 @@ class Driver(Generic[_W]):
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], int],
         suspicion_us: int,
-        work: Callable[[Driver[_W]], _W],
         sync_inline: bool = False,
         wall_us: Callable[[], int] = lambda: 0,
         has_many_users: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`work` is a factory for the driver's `Work`, which needs the driver to request turns.
-
-        `sync_inline` means that a sync of this storage is as fast as a write. `has_many_users` returns
+        """`sync_inline` means that a sync of this storage is as fast as a write. `has_many_users` returns
         whether several users are active, in which case a sync must not wait for more of one user's writes.
-        The other arguments are those of `Replica`.
-        """
+        The other arguments are those of `Replica`."""
+        self._core = core
         self._loop = loop
         self._clock = clock
         self._is_scheduled = False
@@ -118,21 +116,6 @@ class Driver(Generic[_W]):
             syncs=self._sync_thread,
             wall_us=wall_us,
         )
-        self.is_leader = self.replica.is_leader
-        self.can_propose = self.replica.can_propose
-        self.entry_term = self.replica.entry_term
-        self.lineage = self.replica.lineage
-        self.next_index = self.replica.next_index
-        self.last_timestamp_us = self.replica.last_timestamp_us
-        self.propose = self.replica.propose
-        self.commit_index = self.replica.commit_index
-        self.hosts = self.replica.hosts
-        self.leader_commit = self.replica.leader_commit
-        self.is_complete = core.is_complete
-        self.leader_of = self.replica.leader_of
-        self.quorum_is_up = self.replica.quorum_is_up
-        self.is_handing_over = self.replica.is_handing_over
-        self.work = work(self)
 
     # -- lifecycle
 
@@ -179,15 +162,15 @@ class Driver(Generic[_W]):
 
     def connected(self, peer: str) -> None:
         """Both of this node's connections to the peer have finished their handshakes."""
-        self._feed(self.replica.connected, peer)
+        self._feed(self._core.peer_connected, peer, self._clock())
 
     def lost(self, peer: str) -> None:
         """EOF or reset on a connection with the peer."""
-        self._feed(self.replica.lost, peer)
+        self._feed(self._core.peer_lost, peer, self._clock())
 
     def refused(self, peer: str) -> None:
         """The peer's address refuses connections."""
-        self._feed(self.replica.refused, peer)
+        self._feed(self._core.peer_refused, peer, self._clock())
 
     # -- calls from the node
 
@@ -199,7 +182,7 @@ class Driver(Generic[_W]):
             self.work.act(Outcome(reads=(ReadResult(context, partition, 0, ok=False),)))
             return
         try:
-            self.replica.read(partition, context, min_index)
+            self._core.read(partition, context, min_index, self._clock())
         except Exception as error:
             self._break(error)
             raise
@@ -219,18 +202,18 @@ class Driver(Generic[_W]):
 
     def yield_leadership(self, yields: bool) -> None:
         """With True, lead only where no other node can (the disk is nearly full). False undoes that."""
-        self._feed(self.replica.yield_leadership, yields)
+        self._feed(self._core.yield_leadership, yields, self._clock())
 
     def hand_over(self) -> bool:
         """Transfer every leadership, for shutdown. Returns True when none is left to transfer."""
-        return self._stopped or bool(self._feed(self.replica.hand_over))
+        return self._stopped or bool(self._feed(self._core.hand_over, self._clock()))
 
     def save_commits(self) -> None:
         """Write the commit index of everything acknowledged so far to storage, before returning.
 
         Raises `DiskFull` if the log cannot be written now.
         """
-        self._guard(self.replica.core.save_commits)
+        self._guard(self._core.save_commits)
         self._turn()
         if self.replica.stuck is not None:
             raise DiskFull("the disk is full: the log cannot be written; nothing was done, try again later")
@@ -313,7 +296,7 @@ class Driver(Generic[_W]):
     def _synced(self, number: int, took_us: int) -> None:
         if self._stopped:
             return
-        self._guard(self.replica.persisted, number)
+        self._guard(self._core.persisted, number, self._clock())
         self._turn()
         self.work.synced(took_us)
 

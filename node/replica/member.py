@@ -43,7 +43,7 @@ class ServingNode:
 
     def __init__(
         self,
-        driver: Driver[ServingNode],
+        driver: Driver,
         service: Service,
         batcher: Batcher,
         pages: Pages,
@@ -101,6 +101,7 @@ class ServingNode:
         self.save_commits = driver.save_commits
         self.propose_queued = batcher.propose_queued
         self.synced = instruments.synced
+        driver.work = self
 
     # -- lifecycle
 

@@ -11,7 +11,7 @@ failure is a definite error or an unknown outcome.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from itertools import islice
 from typing import Protocol
@@ -28,13 +28,15 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.append import settles as _settles
 from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (
     AllsourceError,
+    Corrupt,
     NoOwner,
     OutcomeUnknown,
     Unavailable,
 )
-from allsource.storage.model.history import unstamped
+from allsource.storage.model.history import Lineage, unstamped
 
 Reply = Callable[[Result | AllsourceError], None]
 
@@ -61,6 +63,47 @@ class Source(Protocol):
     def release_slots(self, more: int) -> None:
         """Change the number of its requests that wait as long polls, and so cause no work, by `more`."""
         ...
+
+
+class ReplicaState(Protocol):
+    """The part of `Replica` that the request paths use. Their tests have stand-ins for it."""
+
+    def is_leader(self, partition: int) -> bool: ...
+
+    def is_handing_over(self, partition: int) -> bool: ...
+
+    def quorum_is_up(self, partition: int) -> bool: ...
+
+    def commit_index(self, partition: int) -> int: ...
+
+    def leader_commit(self, partition: int) -> int: ...
+
+    def is_complete(self, partition: int, commit: int) -> bool: ...
+
+    def lineage(self, partition: int) -> Lineage: ...
+
+    def entry_term(self, partition: int, index: int) -> int | None: ...
+
+    def next_index(self, partition: int) -> int: ...
+
+    def last_timestamp_us(self, partition: int) -> int: ...
+
+    def can_propose(self, partition: int) -> bool: ...
+
+    def propose(self, partition: int, appends: Sequence[NewAppend], timestamp_us: int) -> Entry: ...
+
+
+class Consensus(Protocol):
+    """The part of `Driver` that the request paths use."""
+
+    @property
+    def replica(self) -> ReplicaState: ...
+
+    def read(self, partition: int, context: object, min_index: int) -> None: ...
+
+    def quarantine(self, partition: int, error: Corrupt) -> None: ...
+
+    def schedule(self) -> None: ...
 
 
 def respond(reply: Reply | RequestInbox, request_id: int, result: Result | AllsourceError) -> None:

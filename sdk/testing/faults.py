@@ -87,7 +87,7 @@ class Faults:
         if self._lags > 1:
             return
         member = self._member
-        self._seen = [member.driver.commit_index(partition) for partition in range(partitions)]
+        self._seen = [member.replica.commit_index(partition) for partition in range(partitions)]
         member.service.long_polls.committed = _ignore_commit  # type: ignore[method-assign]  # until `catch_up`
 
     def catch_up(self) -> None:
@@ -99,7 +99,7 @@ class Faults:
         self._seen, self._held = None, []
         del long_polls.committed
         for partition in range(len(seen)):
-            long_polls.committed(partition, self._member.driver.commit_index(partition))
+            long_polls.committed(partition, self._member.replica.commit_index(partition))
         for submit in held:
             submit()
 
@@ -149,7 +149,7 @@ class Faults:
             index, history = unstamped(parse_token(request.token, partition))
         except AllsourceError:
             return False
-        is_current = history == current_history(self._member.driver.lineage(partition))
+        is_current = history == current_history(self._member.replica.lineage(partition))
         return is_current and (request.local or (isinstance(request, PageRead) and not index))
 
     def _later(self, reply: Reply, delay_s: float) -> Reply:

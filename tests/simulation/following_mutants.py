@@ -69,7 +69,7 @@ def _received(self: Reads, partition: int) -> int:
 def _wait_without_a_look(
     self: LongPolls, context: RequestContext, bound: int, *, passed_over: bool = False
 ) -> None:
-    with mock.patch.object(self._core, "commit_index", return_value=bound):
+    with mock.patch.object(self._replica, "commit_index", return_value=bound):
         _wait(self, context, bound, passed_over=passed_over)
 
 

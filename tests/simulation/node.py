@@ -70,7 +70,7 @@ class SimNode:
         """Whether the next outcome that is acted on makes the node's code raise."""
         self.is_broken = False
         """Whether the code has raised, so that the process is about to exit."""
-        self.driver: Driver[Any] | None = None
+        self.driver: Driver | None = None
         """The real driver, if the plan selects the real node code. Otherwise this class models the loop."""
         self.is_full = False
         """Whether the disk has no free space for new appends."""

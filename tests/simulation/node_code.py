@@ -112,11 +112,11 @@ class NodeCode(RequestHandler):
         router = RequestRouter(
             node.core.registry,
             node.name,
-            leads=shell.is_leader,
-            hosts=shell.hosts,
-            hands_over=shell.is_handing_over,
+            leads=shell.replica.is_leader,
+            hosts=shell.replica.hosts,
+            hands_over=shell.replica.is_handing_over,
         )
-        wait_queue = WaitQueue(shell.leader_of, instruments, WAITING_MAX)
+        wait_queue = WaitQueue(node.core.leader_of, instruments, WAITING_MAX)
         self._batcher = Batcher(
             shell,
             log,
@@ -133,7 +133,7 @@ class NodeCode(RequestHandler):
         reads = Reads(
             shell,
             pages,
-            GroupHost(pages, node.plan.partitions, shell.replica.term_of, node.clock),
+            GroupHost(pages, node.plan.partitions, node.core.term_of, node.clock),
             instruments,
             retry=wait_queue.retry,
             now_us=node.clock,
@@ -198,7 +198,7 @@ class NodeCode(RequestHandler):
 
     def keeps(self, partition: int) -> bool:
         """Whether reads of the partition are served here."""
-        return self._shell.hosts(partition)
+        return self._shell.replica.hosts(partition)
 
     def left(self, source: Source) -> None:
         """The caller has disconnected."""

@@ -32,16 +32,16 @@ _read = Driver.read
 _serve = Reads.serve
 
 
-def _reject_at_once(self: Driver[Any], partition: int, context: Barrier, min_index: int) -> None:
+def _reject_at_once(self: Driver, partition: int, context: Barrier, min_index: int) -> None:
     if isinstance(context, _Rejection):
         context.confirmed(min_index, ok=True)
     else:
         _read(self, partition, context, min_index)
 
 
-def _read_at_once(self: Driver[Any], partition: int, context: Barrier, min_index: int) -> None:
+def _read_at_once(self: Driver, partition: int, context: Barrier, min_index: int) -> None:
     if isinstance(context, _Read):
-        context.confirmed(self.commit_index(partition), ok=True)
+        context.confirmed(self.replica.commit_index(partition), ok=True)
     else:
         _read(self, partition, context, min_index)
 
@@ -55,7 +55,7 @@ def _keep_answers(self: Batcher, change: RoleChange) -> None:
     if lane is not None:
         lane.view.forget()
     # ... and are matched by the index alone: each of the two would save the other (rule 32).
-    self._core.entry_term = lambda partition, index: mock.ANY  # type: ignore[method-assign]
+    self._replica.entry_term = lambda partition, index: mock.ANY  # type: ignore[method-assign]
 
 
 def _forget_nothing(self: LogView) -> None:
@@ -129,7 +129,7 @@ def _patched(owner: type, name: str, replacement: object) -> AbstractContextMana
     return mock.patch.object(owner, name, replacement)
 
 
-def _tell_and_go_on(self: Driver[Any], error: Exception) -> None:
+def _tell_and_go_on(self: Driver, error: Exception) -> None:
     self.work.broken(error)
 
 

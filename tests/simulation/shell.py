@@ -29,11 +29,11 @@ class WorkRaised(Exception):
     """An injected exception in the code that the driver calls."""
 
 
-def make_driver(node: SimNode) -> Driver[_Work]:
+def make_driver(node: SimNode) -> Driver:
     """The driver of a process that starts."""
     states = {partition: node.disk.load(partition) for partition in node.core.groups}
     with mock.patch.object(driver_module, "SyncThread", _SyncThread):
-        return Driver(
+        driver = Driver(
             node.core,
             _Disk(node),  # type: ignore[arg-type]  # it asks storage for writes alone
             _Links(node),
@@ -41,8 +41,9 @@ def make_driver(node: SimNode) -> Driver[_Work]:
             loop=Loop(node),  # type: ignore[arg-type]  # it asks a loop for turns and timers alone
             clock=node.clock,
             suspicion_us=node.plan.consensus.suspicion_us,
-            work=lambda _: _Work(node),
         )
+    driver.work = _Work(node)
+    return driver
 
 
 class Loop:

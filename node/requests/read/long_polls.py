@@ -17,10 +17,10 @@ keeps the polling rate low.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
-from allsource.node.requests.context import RequestContext, Source
+from allsource.node.requests.context import Consensus, RequestContext, Source
 from allsource.node.requests.read.waiter_limit import WaiterLimit
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
@@ -52,25 +52,13 @@ Interest = tuple[int, str]
 _K = TypeVar("_K")
 
 
-class Core(Protocol):
-    """The part of the consensus core that long polls use."""
-
-    def commit_index(self, partition: int) -> int: ...
-
-    def leader_commit(self, partition: int) -> int:
-        """The partition's commit index as reported by a live leader, or -1 if no leader is heard."""
-        ...
-
-    def quarantine(self, partition: int, error: Corrupt) -> None: ...
-
-
 class LongPolls:
     """The long polls waiting on this node. `ready` receives each read that is due a response, with the
     highest log index that it may see."""
 
     def __init__(
         self,
-        core: Core,
+        driver: Consensus,
         pages: LogReader,
         *,
         ready: Callable[[RequestContext, int], None],
@@ -78,7 +66,8 @@ class LongPolls:
         bytes_max: int = BYTES_MAX,
     ) -> None:
         self._limit = WaiterLimit(WATCHERS_MAX, bytes_max)
-        self._core = core
+        self._driver = driver
+        self._replica = driver.replica
         self._pages = pages
         self._ready = ready
         self._now_us = now_us
@@ -107,12 +96,12 @@ class LongPolls:
         `PASSED_OVER_US`, rather than once for each such event.
         """
         partition, source = context.partition, context.source
-        commit = self._core.commit_index(partition)
+        commit = self._replica.commit_index(partition)
         if commit > bound:  # more was committed while the read was queued
             self._ready(context, commit)
             return
         if partition in self._stale:
-            told = self._core.leader_commit(partition)
+            told = self._replica.leader_commit(partition)
             if told > commit:
                 context.refuse(_stale_replica(partition))
                 return
@@ -148,7 +137,7 @@ class LongPolls:
             try:
                 woken = _touched(watched.by_interest, self._pages.committed(partition, first, commit))
             except Corrupt as error:  # the core drops the partition, and `damaged` is called
-                self._core.quarantine(partition, error)
+                self._driver.quarantine(partition, error)
                 return
         for interest in woken:
             for context in list(watched.by_interest.get(interest, ())):
@@ -182,10 +171,10 @@ class LongPolls:
         for moment in [moment for moment in self._due if moment <= look]:
             for context in list(self._due.get(moment, ())):
                 if self._remove_waiter(context):
-                    self._ready(context, self._core.commit_index(context.partition))
+                    self._ready(context, self._replica.commit_index(context.partition))
         for partition, watched in list(self._partitions.items()):
-            told = self._core.leader_commit(partition)
-            if told >= 0 and self._core.commit_index(partition) >= watched.told:
+            told = self._replica.leader_commit(partition)
+            if told >= 0 and self._replica.commit_index(partition) >= watched.told:
                 watched.current_at = now
             elif now - watched.current_at > CUT_OFF_US:
                 self._stale.add(partition)

@@ -45,9 +45,9 @@ from allsource.cluster.protocol.requests import (
 from allsource.cluster.protocol.subscriptions import Page, newest_of
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import RequestContext, Source, Stage
+from allsource.node.requests.context import Consensus, RequestContext, Source, Stage
 from allsource.node.requests.faults import OnFault, not_expected
-from allsource.node.requests.read.long_polls import BYTES_MAX, Core, LongPolls
+from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
 from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.errors import (
@@ -61,7 +61,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.history import (
     Fork,
-    Lineage,
     end_of,
     founding_of,
     history_at,
@@ -78,16 +77,6 @@ RENDERING_US_PER_EVENT = 8
 """Approximate time that the HTTP API needs to serialize one event, later in the same loop iteration."""
 BEHIND_MAX = 8192
 """The most local reads that may wait for entries that this node has not received."""
-
-
-class Confirmer(Core, Protocol):
-    """The part of the core that reads use."""
-
-    def read(self, partition: int, context: object, min_index: int) -> None: ...
-
-    def is_complete(self, partition: int, commit: int) -> bool: ...
-
-    def lineage(self, partition: int) -> Lineage: ...
 
 
 class Barrier(Protocol):
@@ -113,7 +102,7 @@ class Reads:
 
     def __init__(
         self,
-        core: Confirmer,
+        driver: Consensus,
         pages: Pages,
         groups: GroupHost,
         instruments: Instruments,
@@ -125,12 +114,13 @@ class Reads:
         waiting_bytes_max: int = BYTES_MAX,
     ) -> None:
         self.long_polls = LongPolls(
-            core, pages, ready=self._ready, now_us=now_us, bytes_max=waiting_bytes_max
+            driver, pages, ready=self._ready, now_us=now_us, bytes_max=waiting_bytes_max
         )
         self._instruments = instruments
         self._on_fault = on_fault
         self._now_us = now_us
-        self._core = core
+        self._driver = driver
+        self._replica = driver.replica
         self._pages = pages
         self.groups = groups
         self._retry = retry
@@ -146,7 +136,7 @@ class Reads:
 
     def linearizable(self, context: RequestContext) -> None:
         """Serve a read at the leader, once its leadership is confirmed."""
-        self._core.read(context.partition, _Read(self, context), context.min_index)
+        self._driver.read(context.partition, _Read(self, context), context.min_index)
 
     def local(self, context: RequestContext) -> None:
         """Serve a read from this replica, after waiting for the token's entry if necessary.
@@ -155,7 +145,7 @@ class Reads:
         no cost, until its deadline.
         """
         partition = context.partition
-        commit = self._core.commit_index(partition)
+        commit = self._replica.commit_index(partition)
         if context.min_index <= commit or self._is_lost(context):
             self._ready(context, commit)
         elif self._waiting_count >= BEHIND_MAX:
@@ -222,7 +212,7 @@ class Reads:
 
     def _is_lost(self, context: RequestContext) -> bool:
         """Whether the token's history ended before the token's entry, so that waiting is pointless."""
-        end = end_of(self._core.lineage(context.partition), context.history)
+        end = end_of(self._replica.lineage(context.partition), context.history)
         return end is not None and context.min_index > end
 
     @property
@@ -256,7 +246,7 @@ class Reads:
         if contexts:
             self._ready_count -= 1
             context, bound = contexts.popleft()
-            if self._core.commit_index(context.partition) >= bound:
+            if self._replica.commit_index(context.partition) >= bound:
                 self.serve(context, bound)
             else:  # the replica was dropped, and perhaps re-created, while the read was queued
                 self._retry(context)
@@ -274,9 +264,9 @@ class Reads:
             return
         assert not isinstance(request, AppendRequest)
         if self._pages.is_scavenged:
-            bound = max(bound, self._core.commit_index(context.partition))
+            bound = max(bound, self._replica.commit_index(context.partition))
             has_token = context.local and context.min_index > 0 and not context.waits
-            if has_token and not self._core.is_complete(context.partition, bound):
+            if has_token and not self._replica.is_complete(context.partition, bound):
                 context.local = False  # a gap may stand for the token's entry, so the leader must answer
                 self._retry(context)
                 return
@@ -287,7 +277,7 @@ class Reads:
                 return
             answer = self._read(request, context.partition, bound, context.user)
         except Corrupt as damage:  # another replica has an intact copy
-            self._core.quarantine(context.partition, damage)
+            self._driver.quarantine(context.partition, damage)
             self._retry(context)
             return
         except AllsourceError as refusal:
@@ -313,7 +303,7 @@ class Reads:
     def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
         """The error for a token from another history, or None if the token is valid. Raises `Corrupt`."""
         partition = context.partition
-        lineage = self._core.lineage(partition)
+        lineage = self._replica.lineage(partition)
         if context.history == history_at(lineage, context.min_index or INDEX_MAX):
             return None
         error = HistoryChanged(
@@ -342,7 +332,7 @@ class Reads:
                 raise
             return StreamPage(request.stream, partition, 0, 0, 0, 0, True, ())
         if isinstance(found, MarkState):  # its index also serves as a token
-            history = history_at(self._core.lineage(partition), found.index)
+            history = history_at(self._replica.lineage(partition), found.index)
             return found._replace(index=stamped(found.index, history))
         return found
 

@@ -12,20 +12,19 @@ exist. Until then the batch is in no log, so the appends of a dropped batch were
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
-from typing import Protocol
+from collections.abc import Callable, Generator
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import RoleChange
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.log_view import LogView
 from allsource.node.requests.write.pending import PendingAppends, Proposed, size_in_record
-from allsource.node.requests.write.responder import Confirmer, Responder
+from allsource.node.requests.write.responder import Responder
 from allsource.node.requests.write.service_rate import ServiceRate
 from allsource.node.requests.write.tag_quota import LIMIT, counted
 from allsource.storage.interface import Refusal, Storage
@@ -40,7 +39,7 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.entry import Entry, NewAppend
+from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -72,28 +71,6 @@ confirmed in time has an unknown outcome."""
 DRAIN_AT_ONCE = 16
 
 
-class Proposer(Confirmer, Protocol):
-    """What the write path needs from consensus. `Driver` implements it."""
-
-    def is_leader(self, partition: int) -> bool: ...
-
-    def can_propose(self, partition: int) -> bool: ...
-
-    def is_handing_over(self, partition: int) -> bool: ...
-
-    def quorum_is_up(self, partition: int) -> bool: ...
-
-    def next_index(self, partition: int) -> int:
-        """The index that the next proposed entry will have."""
-        ...
-
-    def last_timestamp_us(self, partition: int) -> int: ...
-
-    def propose(self, partition: int, appends: Sequence[NewAppend], timestamp_us: int) -> Entry: ...
-
-    def read(self, partition: int, context: object, min_index: int) -> None: ...
-
-
 class Batcher:
     """Decides appends and proposes them in batches.
 
@@ -104,7 +81,7 @@ class Batcher:
 
     def __init__(
         self,
-        core: Proposer,
+        driver: Consensus,
         store: Storage,
         entries: RecentEntries,
         queue: LockFreeEventQueue[RequestContext],
@@ -132,7 +109,8 @@ class Batcher:
         self._timestamp_us = 0
         self._pressure: Refusal | None = None
         self._on_fault = on_fault
-        self._core = core
+        self._driver = driver
+        self._replica = driver.replica
         self._store = store
         self._queue = queue
         self._limits = limits
@@ -141,7 +119,7 @@ class Batcher:
         self._wall_us = wall_us
         self._turns = turns
         self._responder = Responder(
-            core, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, turns=turns
+            driver, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, turns=turns
         )
         self._backlogs: dict[int, PendingAppends] = {}
         self._open: list[PendingAppends] = []
@@ -170,7 +148,7 @@ class Batcher:
         except QueueFull as error:
             self._responder.refuse(context, error)
         else:
-            self._core.schedule()
+            self._driver.schedule()
 
     def propose_queued(self) -> bool:
         """Decide and propose queued appends. Returns True if more can be proposed.
@@ -225,7 +203,7 @@ class Batcher:
         assert isinstance(request, AppendRequest)
         if sum([part.size for part in request.parts]) < CHECKED_APART_BYTES:
             return None
-        return context if self._core.is_leader(context.partition) else None
+        return context if self._replica.is_leader(context.partition) else None
 
     def _check_some(self, context: RequestContext) -> None:
         """Validate a large append for one time slice."""
@@ -260,8 +238,8 @@ class Batcher:
     def _decide(self, context: RequestContext) -> None:
         """Decide an append, and act on the decision."""
         partition = context.partition
-        core = self._core
-        if not core.is_leader(partition):
+        replica = self._replica
+        if not replica.is_leader(partition):
             self._retry(context)
             return
         request = context.request
@@ -293,7 +271,7 @@ class Batcher:
             ):
                 decision = counted(decision, context.user, bytes_max, backlog.view)
         except Corrupt as damage:
-            core.quarantine(partition, damage)
+            self._driver.quarantine(partition, damage)
             self._retry(context)
             return
         except AccessDenied as denied:
@@ -322,7 +300,7 @@ class Batcher:
             if self._is_proposed(backlog, decision.index):
                 # The state behind the rejection may never commit, or this node may have been deposed
                 # without knowing. A definite rejection needs the same proof as a linearizable read.
-                core.read(partition, _Rejection(self, context, decision.error), decision.index)
+                self._driver.read(partition, _Rejection(self, context, decision.error), decision.index)
             else:
                 self._retry(context)
 
@@ -340,7 +318,7 @@ class Batcher:
         """End the hold."""
         self._on_held = None
         self._rate.served(0, 0, self._now_us())  # the hold must not count as slow service
-        self._core.schedule()
+        self._driver.schedule()
 
     def _slack_us(self, context: RequestContext) -> int:
         """How long this append can be held, with a wide margin before it or a later one is rejected."""
@@ -356,14 +334,14 @@ class Batcher:
 
     def _join(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
         """Add an accepted append to its partition's batch, if the partition can take appends now."""
-        core, partition = self._core, context.partition
+        replica, partition = self._replica, context.partition
         size = size_in_record(new)
         refusal = None if self._pressure is None else _refusal_of(context, self._pressure)
         if backlog.is_open and not backlog.has_room(size) and not self._propose(backlog):
             self._retry(context)
-        elif refusal is None and core.can_propose(partition) and core.quorum_is_up(partition):
+        elif refusal is None and replica.can_propose(partition) and replica.quorum_is_up(partition):
             if not backlog.is_open:
-                backlog.index = core.next_index(partition)
+                backlog.index = replica.next_index(partition)
                 self._open.append(backlog)
             if new.append.marks:
                 self._join_skipped(backlog, context)
@@ -389,7 +367,7 @@ class Batcher:
         if backlog.is_open and not self._propose(backlog):
             self._retry(context)
             return
-        timestamp_us, newest_us = request.marks[-1].position, self._core.last_timestamp_us(partition)
+        timestamp_us, newest_us = request.marks[-1].position, self._replica.last_timestamp_us(partition)
         if timestamp_us < newest_us and request.parts[0].stream.startswith(DELETIONS):
             timestamp_us = newest_us  # an export lists its deletions after its events
         elif not max(newest_us, 1) <= timestamp_us <= self._timestamp_us:
@@ -410,15 +388,15 @@ class Batcher:
     def _propose(self, backlog: PendingAppends, timestamp_us: int = 0) -> bool:
         """Propose the open batch. Returns False if the partition was given up or handed over in the
         meantime. Then nothing was written, and all its appends are retried."""
-        core, partition = self._core, backlog.view.partition
-        if not core.can_propose(partition):
-            contexts = backlog.drop(core.entry_term)
+        replica, partition = self._replica, backlog.view.partition
+        if not replica.can_propose(partition):
+            contexts = backlog.drop(replica.entry_term)
             self._responder.pending_count -= len(contexts)
             for context in contexts:
                 self._retry(context)
             return False
         appends, contexts = backlog.close()
-        entry = core.propose(partition, appends, timestamp_us or self._timestamp_us)
+        entry = replica.propose(partition, appends, timestamp_us or self._timestamp_us)
         for context in contexts:
             context.out = True
         backlog.pending.append(Proposed(entry, contexts))
@@ -427,16 +405,16 @@ class Batcher:
 
     def _reject_or_retry(self, context: RequestContext, refusal: Refusal | None) -> None:
         """Reject or retry an append that cannot be proposed, before it gets a version (rules 21 and 24)."""
-        core, partition = self._core, context.partition
+        replica, partition = self._replica, context.partition
         error: AllsourceError
         if refusal is not None:
             error = refusal.as_error(partition)
-        elif not core.quorum_is_up(partition):
+        elif not replica.quorum_is_up(partition):
             error = NoMajority(
                 f"partition {partition} has no quorum: too few replicas are up; nothing was written",
                 partition=partition,
             )
-        elif core.is_handing_over(partition):
+        elif replica.is_handing_over(partition):
             self._retry(context)
             return
         else:

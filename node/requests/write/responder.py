@@ -12,38 +12,23 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
 
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import RequestContext
+from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.pending import PendingAppends, WaitingRetry
 from allsource.node.requests.write.service_rate import ServiceRate
 from allsource.storage.model.append import result_of_retry
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import AllsourceError, Corrupt
-from allsource.storage.model.history import Lineage, current_history, history_at
+from allsource.storage.model.history import current_history, history_at
 from allsource.storage.reading.entries import RecentEntries
 
 ANSWERED_AT_ONCE = 64
 """Appends that get their response in one step of a time slice."""
-
-
-class Confirmer(Protocol):
-    """What the responder needs from consensus. `Driver` implements it."""
-
-    def commit_index(self, partition: int) -> int: ...
-
-    def entry_term(self, partition: int, index: int) -> int | None: ...
-
-    def lineage(self, partition: int) -> Lineage: ...
-
-    def quarantine(self, partition: int, error: Corrupt) -> None: ...
-
-    def schedule(self) -> None: ...
 
 
 class Responder:
@@ -55,7 +40,7 @@ class Responder:
 
     def __init__(
         self,
-        core: Confirmer,
+        driver: Consensus,
         entries: RecentEntries,
         queue: LockFreeEventQueue[RequestContext],
         rate: ServiceRate,
@@ -65,7 +50,8 @@ class Responder:
         now_us: Callable[[], int],
         turns: Scheduler,
     ) -> None:
-        self._core = core
+        self._driver = driver
+        self._replica = driver.replica
         self._entries = entries
         self._queue = queue
         self._rate = rate
@@ -99,9 +85,9 @@ class Responder:
     def _answer_pending(self, backlog: PendingAppends) -> None:
         pending, partition, commit = backlog.pending, backlog.view.partition, backlog.commit
         now = self._now_us()
-        term_at = self._core.entry_term
+        term_at = self._replica.entry_term
         term = term_at(partition, commit)
-        history = current_history(self._core.lineage(partition))
+        history = current_history(self._replica.lineage(partition))
         taken = appends = events = size = 0
         while pending and pending[0].entry.index <= commit and taken < ANSWERED_AT_ONCE:
             proposed = pending[0]
@@ -126,7 +112,7 @@ class Responder:
                 self._instruments.append_waited(now - context.started_us)
         self.pending_count -= taken
         if len(self._queue):
-            self._core.schedule()
+            self._driver.schedule()
         self._instruments.appended(appends, events, size)
         self._rate.served(taken, self.unanswered(), now)
 
@@ -135,7 +121,7 @@ class Responder:
         for retry in waiting:
             if retry.place.index > backlog.commit:
                 backlog.waiting.append(retry)
-            elif self._core.entry_term(backlog.view.partition, retry.place.index) == retry.term:
+            elif self._replica.entry_term(backlog.view.partition, retry.place.index) == retry.term:
                 self._answer_again(retry.place, retry.context)
             else:
                 self._lose([retry.context])
@@ -156,7 +142,7 @@ class Responder:
         if not backlog.pending:
             backlog.view.forget()
         self.pending_count -= len(lost)
-        self._core.schedule()
+        self._driver.schedule()
         waiting, backlog.waiting = backlog.waiting, []
         self._lose(lost + [retry.context for retry in waiting])
 
@@ -169,10 +155,10 @@ class Responder:
     def again(self, backlog: PendingAppends, place: Place, context: RequestContext) -> None:
         """Respond to a retry from the entry that holds its append, once that entry is committed."""
         partition = context.partition
-        if place.index > self._core.commit_index(partition):
+        if place.index > self._replica.commit_index(partition):
             context.out = True
             backlog.waiting.append(
-                WaitingRetry(self._core.entry_term(partition, place.index), place, context)
+                WaitingRetry(self._replica.entry_term(partition, place.index), place, context)
             )
         else:
             self._answer_again(place, context)
@@ -184,11 +170,11 @@ class Responder:
             assert isinstance(request, AppendRequest)
             try:
                 (entry,) = self._entries.at(context.partition, [place.index])
-                history = history_at(self._core.lineage(context.partition), place.index)
+                history = history_at(self._replica.lineage(context.partition), place.index)
                 stored = entry.stored(place.ordinal, history)
                 answer = result_of_retry(request, stored, entry.content(place.ordinal))
             except Corrupt as error:
-                self._core.quarantine(context.partition, error)
+                self._driver.quarantine(context.partition, error)
                 self._lose([context])
                 return
             if isinstance(answer, AllsourceError):

@@ -75,7 +75,7 @@ class World:
     def is_leader(self, partition: int) -> bool:
         return False
 
-    can_propose = entry_term = lineage = next_index = last_timestamp_us = propose = is_leader
+    can_propose = entry_term = lineage = next_index = last_timestamp_us = is_complete = propose = is_leader
 
     def votes(self, partition: int) -> bool:
         return partition != 3

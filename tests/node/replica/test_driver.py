@@ -85,7 +85,7 @@ class World:
         self.syncs = 0
         self.sync_error: Exception | None = None
         self.full = False
-        self.driver: Driver[World] | None = None
+        self.driver: Driver | None = None
         self.raises: dict[str, Exception] = {}
         """The exception that the request handling raises, by kind of outcome."""
 
@@ -124,7 +124,9 @@ class World:
         for _ in outcome.changes:
             self.told("changes", "changed")
         for partition, commit in outcome.committed:
-            self.told("committed", f"committed {commit}, told {self.driver.commit_index(partition)}")
+            self.told(
+                "committed", f"committed {commit}, told {self.driver.replica.commit_index(partition)}"
+            )
         for _ in outcome.reads:
             self.told("reads", "read")
         if outcome.beats and (error := self.raises.get("beats")):
@@ -153,7 +155,7 @@ class Shell:
         self.world = World()
         world: Any = self.world
         core: Any = self.core
-        self.driver: Driver[World] = Driver(
+        self.driver: Driver = Driver(
             core,
             world,
             world,
@@ -161,11 +163,10 @@ class Shell:
             loop=asyncio.get_running_loop(),
             clock=clock,
             suspicion_us=SUSPICION_US,
-            work=lambda _: self.world,
             sync_inline=sync_inline,
             has_many_users=lambda: has_many_users,
         )
-        self.world.driver = self.driver
+        self.world.driver, self.driver.work = self.driver, self.world
 
     @property
     def sync_thread(self) -> SyncThread:
@@ -199,7 +200,7 @@ def full_ready(number: int = 1) -> Ready:
 
 
 async def test_a_ready_is_executed_in_order(shell: Shell) -> None:
-    assert shell.driver.commit_index(0) == 7
+    assert shell.driver.replica.commit_index(0) == 7
     shell.order(full_ready())
     await until(lambda: shell.core.done)
     assert shell.world.trace[:8] == [

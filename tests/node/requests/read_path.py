@@ -39,6 +39,7 @@ class Core:
     """A fake consensus core that has a commit index, and answers read barriers when the test says so."""
 
     def __init__(self) -> None:
+        self.replica = self
         self.commit = 0
         self.now = 0
         self.told: int | None = None

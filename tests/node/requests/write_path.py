@@ -31,6 +31,7 @@ class Core:
     """A fake consensus core that leads partition 0, and commits when the test says so."""
 
     def __init__(self, storage: MemoryStorage) -> None:
+        self.replica = self
         self.storage = storage
         self.term = 1
         self.leads = True
