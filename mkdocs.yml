@@ -65,7 +65,6 @@ nav:
       - Reverse proxy: operating/proxy.md
       - Audit log: operating/audit.md
   - Reference:
-      - Python API: reference/python.md
       - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
@@ -73,6 +72,15 @@ nav:
       - Compatibility: reference/compatibility.md
       - Metrics: reference/metrics.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
+  - Python API:
+      - Overview: reference/python.md
+      - Client: reference/python/client.md
+      - Events and results: reference/python/events.md
+      - Subscriptions and consumer groups: reference/python/subscriptions.md
+      - Repository: reference/python/repository.md
+      - Typed events: reference/python/typed.md
+      - Testing: reference/python/testing.md
+      - Tracing: reference/python/telemetry.md
   - HTTP API:
       - Conventions: reference/http.md
       - Append: reference/http/append.md

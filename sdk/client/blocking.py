@@ -229,7 +229,8 @@ class BlockingGroup(Blocking):
 class BlockingClient(Blocking):
     """`Client` without `await`; takes the same arguments, and may be used from many threads.
 
-    Use it as a context manager::
+    It has the same calls, and returns plain iterators. Its consumer handlers are plain functions, while
+    those of a `Client` are `async def`. Use it as a context manager::
 
         with BlockingClient("127.0.0.1:7101", secret=secret) as client:
             client.append("account-1", NewEvent.json("Opened", {"owner": "Ada"}))

@@ -101,16 +101,28 @@ _H = TypeVar("_H", bound=Callable[..., Any])
 
 
 class Client:
-    """A connection to a cluster, for one event loop. Use it with `async with`.
+    """A connection to a cluster. Use it with `async with`, and share one client across the program.
 
-    `addresses`: one or more `"host:port"` of native ports; the other nodes are discovered. `secret`: the
-    client secret or an access token; empty if the certificate in `tls` authenticates a user. `cluster_id`:
-    reject any other cluster. `name`: shown in the nodes' logs. `timeout_s`: the default timeout of a call.
-    `inflight_max`, `inflight_bytes_max`: bound the calls in flight; further calls wait, and raise
-    `QueueFull` at their timeout. `compression`: compress events with zstd when that makes them smaller,
-    which trades client CPU time for network and disk. `tls`: the context for a cluster with TLS (see
-    `tls_context`). `founding_id`: use only nodes with this founding id; if it is empty, calls fail while
-    nodes with two different ids respond.
+    It discovers the other nodes, sends each call to the partition's leader, and keeps many calls in flight.
+    A client belongs to one event loop, cannot be reopened, and does not survive a fork.
+
+    - `addresses`: one or more `"host:port"`, with the native port.
+    - `secret`: the client secret or an access token. Leave it empty if the certificate in `tls`
+      authenticates a user.
+    - `cluster_id`: reject any other cluster.
+    - `name`: shown in the nodes' logs.
+    - `timeout_s`: the default timeout of a call.
+    - `inflight_max`, `inflight_bytes_max`: bound the calls in flight. Further calls wait, and raise
+      `QueueFull` at their timeout.
+    - `compression`: compress events with zstd when that makes them smaller, which trades client CPU time
+      for network and disk.
+    - `tls`: the context for a cluster with TLS (see `tls_context`).
+    - `founding_id`: use only nodes with this founding id. By default the client keeps the first id that it
+      sees, and calls raise `ConnectionRefused` (`details["reason"]` is `wrong_cluster`) while a node with
+      another id responds. After a cluster is re-created, open a new client.
+
+    The client reconnects at once when a connection is lost, and after half a second when a node refused or
+    deliberately closed it. The kernel detects an unreachable machine after 10 s.
 
     Every call validates its arguments before it sends anything, and `InvalidRequest` names the invalid one.
     """
@@ -734,14 +746,16 @@ class Client:
 
             await bill.run()
 
-        `prefix`, `types`, `not_types`: as in `subscribe`. `start`: where a new group starts. `concurrency`:
-        how many streams of a partition are handled at once. `batch`: pass the handler lists of up to this
-        many events of one partition. `retry`: how a failing handler is retried. `poison`: what happens
-        after the last attempt; `"stop"` raises `HandlerFailed`, and `"park"` parks the event and the later
-        events of its stream. `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your
-        database. `on_deleted`, `notices`: as in `subscribe`. `total_concurrency`: how many handler calls
-        run at once in all partitions of this member. `prefetch_bytes`: the memory for events that this
-        member has fetched and not handled.
+        - `prefix`, `types`, `not_types`, `on_deleted`, `notices`: as in `subscribe`.
+        - `start`: where a new group starts.
+        - `concurrency`: how many streams of a partition are handled at once.
+        - `total_concurrency`: how many handler calls run at once in all partitions of this member.
+        - `batch`: pass the handler lists of up to this many events of one partition.
+        - `retry`: how a failing handler is retried.
+        - `poison`: what happens after the last attempt. `"stop"` raises `HandlerFailed`, and `"park"` parks
+          the event and the later events of its stream.
+        - `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your database.
+        - `prefetch_bytes`: the memory for events that this member has fetched and not handled.
 
         Without a `table`, an event may be handled again after a member dies or loses its partition.
         """
@@ -766,7 +780,7 @@ class Client:
         return ConsumerGroup(self._access, name)
 
     async def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return the cluster's nodes, partitions, leaders and durability, as one node sees them."""
+        """Return the cluster's status as one node sees it, in the form of `GET /v1/cluster`."""
         call = await self._start(DescribeCluster(), arguments.timeout(timeout_s, self._timeout_s))
         view: ClusterView = await call.future
         return view.value

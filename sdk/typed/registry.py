@@ -94,8 +94,8 @@ class EventTypes(Generic[V]):
     ) -> Callable[[type[C]], type[C]]:
         """A decorator that registers a class as this event type, with its current schema version.
 
-        `codec` is needed for a class that `codecs` does not support. Raises `InvalidRequest` if the type or
-        the class is already registered.
+        A class that is not a dataclass, pydantic model, msgspec Struct or attrs class needs a `Codec`.
+        Raises `InvalidRequest` if the type or the class is already registered.
         """
         self._check_open()
         check_event_type(event_type)

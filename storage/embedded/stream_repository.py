@@ -91,7 +91,8 @@ _OWN_LIMITS = Limits()
 
 
 class EventStreamRepository(ABC):
-    """An event store with atomic, durable, idempotent appends. Use it in `async with`."""
+    """An event store with atomic, durable, idempotent appends. It belongs to one event loop. Use it in
+    `async with`."""
 
     _compresses: ClassVar[bool] = True
     """Whether events are compressed. False where compression saves no disk space."""
@@ -601,8 +602,9 @@ class EventStreamRepository(ABC):
         call.
 
         Appends and reads continue meanwhile. When this returns, the copy is a complete, durable directory
-        that a repository can open. On the same file system it initially takes almost no space. If the task
-        is cancelled, the copy still completes, and leaving the `async with` waits for it.
+        that a repository can open. On the same file system it shares files with the store, and initially
+        takes almost no space, so copy it to another disk for a backup. If the task is cancelled, the copy
+        still completes, and leaving the `async with` waits for it.
 
         Raises `CheckpointExists`, `CheckpointFailed`, `DiskFull`, `Overloaded` (another checkpoint is in
         progress) or `InvalidRequest`, and leaves no partial copy. Backends other than RocksDB raise

@@ -83,6 +83,8 @@ class NewEvent(_Fields):
     `data` is one JSON value in UTF-8, or any bytes with `encoding=BINARY`. `metadata` is any bytes, usually
     JSON. `id` is the UUID's 16 bytes. A retry with the same id is idempotent, until the append's events
     have been deleted for the deduplication window (24 hours by default).
+
+    It is a named tuple: `_replace` makes a changed copy.
     """
 
     __slots__ = ()
@@ -164,8 +166,8 @@ class Event(NamedTuple):
     1 across all streams with the same `{tag}`, and is 0 without a tag. None of them has gaps.
 
     `timestamp_us` is when the leader accepted the event, in microseconds since 1970 (UTC). If the leader's
-    clock is off, it uses the median of the nodes' clocks (`cluster.membership.clocks`). Timestamps never
-    decrease in a partition, and all events of an append share one. Use `position` for ordering.
+    clock is off, it uses the median of the nodes' clocks. Timestamps never decrease
+    in a partition, and all events of an append share one. Use `position` for ordering.
 
     `id` is the UUID's 16 bytes. `metadata` is empty if the event has none.
     """

@@ -56,6 +56,7 @@ class Consumer(Generic[_H]):
                 "takes plain functions"
             )
         self.handler = handler
+        """The decorated function."""
         self.member = ""
         """This member's name in the group. It is generated at the first run, because a program may create
         the consumer before it forks its workers."""

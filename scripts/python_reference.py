@@ -1,0 +1,375 @@
+"""Generate the pages in docs/reference/python/ from the signatures and docstrings of the public names.
+
+Run it after changing one of them: `.venv/bin/python scripts/python_reference.py`.
+
+The pages are plain Markdown, so that they can be read in the repository without a build. `PAGES` assigns
+each exported name to a page, and `INTERNAL` lists the members that only the library itself calls.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import itertools
+import re
+import sys
+import textwrap
+import types
+import typing
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+import allsource
+
+FOLDER = Path(__file__).resolve().parents[1] / "docs" / "reference" / "python"
+WIDTH = 100
+MODULES = (
+    "allsource",
+    "allsource.typed",
+    "allsource.testing",
+    "allsource.testing.node",
+    "allsource.telemetry",
+)
+
+
+class Page(NamedTuple):
+    title: str
+    introduction: str
+    names: str
+    """Separated by white space, in the order of the page."""
+
+
+PAGES = {
+    "client": Page(
+        "client",
+        "Import these names from `allsource`. The guides show how to [append](../../guides/appending.md), "
+        "[read](../../guides/reading.md) and [delete](../../guides/deleting.md), and how to use "
+        "[threads and forks](../../guides/threads-and-processes.md).",
+        "Client BlockingClient tls_context",
+    ),
+    "events": Page(
+        "events and results",
+        "Import these names from `allsource`. The constants `JSON` (0) and `BINARY` (1) are the values of "
+        "`encoding`. See also [bulk appends and scans](../../guides/bulk.md), "
+        "[tags and marks](../../guides/tags-and-marks.md) and [retention](../../operating/retention.md).",
+        """NewEvent Event EventBatch StoredBatch StreamAppend AppendResult AppendedStream StreamEvents
+        PartitionEvents TagEvents StreamInfo PartitionStats Mark MarkState RetentionPolicy""",
+    ),
+    "subscriptions": Page(
+        "subscriptions and consumer groups",
+        "Import these names from `allsource`. The guides explain "
+        "[subscriptions](../../guides/subscriptions.md) and "
+        "[consumer groups](../../guides/consumer-groups.md).",
+        """Subscription Batch Notice Consumer Context Backoff SqliteTable PostgresTable ConsumerGroup
+        GroupState GroupPartition GroupFailure GroupFilter ParkedEvent""",
+    ),
+    "repository": Page(
+        "repository",
+        "Import these names from `allsource`. [Embedded use](../../guides/embedded.md) is the guide, and "
+        "lists the [addresses](../../guides/embedded.md#addresses).",
+        """open_repository EventStreamRepository BlockingRepository ClusterRepository EventStream
+        ScavengeResult""",
+    ),
+    "typed": Page(
+        "typed events",
+        "Import these names from `allsource.typed`. [Typed events](../../guides/typed-events.md) is the "
+        "guide.",
+        """EventTypes Typed Recorded TypedSubscription TypedBatch Snapshots Loaded Codec UnreadableEvent
+        ErasedEvent""",
+    ),
+    "testing": Page(
+        "testing",
+        "The pytest plugin `allsource.testing` provides the fixtures. Import `MemoryNode` from "
+        "`allsource.testing.node`. [Test your application](../../guides/testing.md) is the guide.",
+        "allsource_node allsource_client MemoryNode",
+    ),
+    "telemetry": Page(
+        "tracing",
+        "Import these names from `allsource.telemetry`, which needs the "
+        "[`otel` extra](../../install.md#extras). [Tracing](../../guides/tracing.md) is the guide.",
+        "instrument trace_context handling",
+    ),
+}
+
+_TABLE = "claim position begin lineage set_lineage rows put_row"
+INTERNAL = {
+    "Batch": "passing_over",
+    "Codec": "__init__",
+    "Consumer": "__init__",
+    "ConsumerGroup": "__init__",
+    "ErasedEvent": "__init__",
+    "EventStream": "reconstruct committed saved",
+    "EventStreamRepository": "__init__",
+    "GroupFilter": "covers matches_type",
+    "PostgresTable": _TABLE,
+    "SqliteTable": _TABLE,
+    "StoredBatch": "__init__",
+    "StreamInfo": "beginning_at",
+    "Subscription": "__init__ rest go_on batch_of history_of passed next_unless_closed next_unpassed "
+    "next_span separates_deleted trusts_cursor held_bytes_max",
+    "TypedSubscription": "__init__",
+    "UnreadableEvent": "__init__",
+}
+"""Members without a leading underscore that are not for applications. `__init__` stands for a class that
+only the library instantiates."""
+
+MIRRORS = ("BlockingClient", "BlockingRepository")
+"""Classes that repeat the methods of another class without `await`. The pages do not list them again."""
+
+INSTANTIATED = ("Backoff", "Mark", "RetentionPolicy", "StreamAppend")
+"""The records that applications create, for which the defaults of the fields matter."""
+
+FIXTURES = ("allsource_client", "allsource_node")
+"""A test names them and never calls them, so their signatures are left out."""
+
+PAGE_OF = {name: stem for stem, page in PAGES.items() for name in page.names.split()}
+
+
+def lookup(name: str) -> Any:
+    """The public object with this name."""
+    return next(getattr(module, name) for module in map(import_module, MODULES) if hasattr(module, name))
+
+
+# -- signatures
+
+
+def type_text(value: Any) -> str:
+    """A type as it would be written in a program. Unlike `repr`, it is the same in every Python version."""
+    origin, arguments = typing.get_origin(value), typing.get_args(value)
+    if origin is Literal:
+        return f"Literal[{', '.join(map(value_text, arguments))}]"
+    if origin is typing.Annotated:
+        return type_text(arguments[0])
+    if origin in (typing.Union, types.UnionType):
+        return " | ".join(map(type_text, arguments))
+    if origin is not None:
+        return f"{origin.__name__}[{', '.join(map(type_text, arguments))}]"
+    if isinstance(value, list):
+        return f"[{', '.join(map(type_text, value))}]"
+    if isinstance(value, typing.ForwardRef):
+        return value.__forward_arg__
+    return {types.NoneType: "None", ...: "..."}.get(value) or getattr(value, "__name__", str(value))
+
+
+def value_text(value: Any) -> str:
+    return repr(value).replace("'", '"')
+
+
+def expanded(annotation: str, module: str) -> str:
+    """An annotation with its type aliases written out, because applications cannot import them."""
+
+    def expand(match: re.Match[str]) -> str:
+        value = vars(sys.modules[module]).get(match[0])
+        return type_text(value) if typing.get_origin(value) else match[0]
+
+    return re.sub(r"(?<![\w.'\"])[A-Za-z_]\w*", expand, annotation).replace("'", '"')
+
+
+def parameter_texts(function: Callable[..., Any]) -> Iterator[str]:
+    has_star = False
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.name in ("self", "cls"):
+            continue
+        if parameter.kind is parameter.KEYWORD_ONLY and not has_star:
+            yield "*"
+        has_star = parameter.kind in (parameter.KEYWORD_ONLY, parameter.VAR_POSITIONAL)
+        text = str(parameter.replace(annotation=parameter.empty, default=parameter.empty))
+        if parameter.annotation is not parameter.empty:
+            text += f": {expanded(parameter.annotation, function.__module__)}"
+        if parameter.default is not parameter.empty:
+            text += f" = {value_text(parameter.default)}"
+        yield text
+
+
+def signature(opening: str, function: Callable[..., Any], closing: str = "") -> str:
+    """A code block with the function's parameters, on one line if they fit."""
+    parameters = list(parameter_texts(function))
+    text = f"{opening}({', '.join(parameters)}){closing}"
+    if len(text) > WIDTH:
+        text = "".join(
+            [f"{opening}(\n", *(f"    {parameter},\n" for parameter in parameters), ")", closing]
+        )
+    return f"```py\n{text}\n```"
+
+
+def returned(function: Callable[..., Any]) -> str:
+    text = expanded(function.__annotations__["return"], function.__module__)
+    if inspect.isgeneratorfunction(inspect.unwrap(function)) and not inspect.isgeneratorfunction(function):
+        return re.sub(r"^Iterator", "ContextManager", text)  # @contextmanager keeps the annotation
+    return text
+
+
+# -- docstrings
+
+
+def anchor(name: str) -> str:
+    return name.replace(".", "").lower()
+
+
+def linked(text: str, owner: str) -> str:
+    """The text with a link from the first mention of each other public name."""
+    seen = {owner}
+
+    def link(match: re.Match[str]) -> str:
+        name = match[1]
+        if name in seen or name not in PAGE_OF:
+            return match[0]
+        seen.add(name)
+        page = "" if PAGE_OF[name] == PAGE_OF[owner] else f"{PAGE_OF[name]}.md"
+        return f"[{match[0]}]({page}#{anchor(name)})"
+
+    return re.sub(r"(?<!`)`(\w+)(?:\.\w+)?`(?!`)", link, text)
+
+
+def markdown(docstring: str | None, owner: str) -> str:
+    """A docstring as Markdown. An indented block after `::` is a Python example."""
+    parts = re.split(r"::\n\n((?:(?: {4}.*)?\n)+)", inspect.cleandoc(docstring or "") + "\n")
+    parts[::2] = [linked(prose, owner) for prose in parts[::2]]
+    parts[1::2] = [f":\n\n```python\n{textwrap.dedent(code).strip()}\n```\n\n" for code in parts[1::2]]
+    return "".join(parts).strip()
+
+
+# -- classes
+
+
+class Attribute(NamedTuple):
+    name: str
+    type: str
+    docstring: str
+
+
+@functools.cache
+def syntax_tree(module: str) -> ast.Module:
+    return ast.parse(inspect.getsource(sys.modules[module]))
+
+
+def declared_attributes(cls: type) -> Iterator[Attribute]:
+    """The fields in the class's body, and the attributes that its `__init__` gives a docstring.
+
+    They are read from the source, because Python discards the docstring of an attribute.
+    """
+    nodes = syntax_tree(cls.__module__).body
+    (body,) = (node.body for node in nodes if isinstance(node, ast.ClassDef) and node.name == cls.__name__)
+    init = [node.body for node in body if isinstance(node, ast.FunctionDef) and node.name == "__init__"]
+    for statement, following in itertools.pairwise([*body, None, *itertools.chain(*init), None]):
+        match following:
+            case ast.Expr(ast.Constant(str(text))):
+                docstring = text
+            case _:
+                docstring = ""
+        match statement:
+            case ast.AnnAssign(ast.Name(name), annotation):
+                type_ = ast.unparse(annotation)
+            case ast.AnnAssign(ast.Attribute(attr=name), annotation) if docstring:
+                type_ = ast.unparse(annotation)
+            case ast.Assign([ast.Attribute(attr=name)], value) if docstring:
+                type_ = type(value.value).__name__ if isinstance(value, ast.Constant) else ""
+            case _:
+                continue
+        yield Attribute(name, expanded(type_, cls.__module__), docstring)
+
+
+def members(name: str) -> dict[str, Attribute | Callable[..., Any]]:
+    """The documented attributes and methods of a class, without those of a base that has its own entry."""
+    cls = lookup(name)
+    exported = {*PAGE_OF, *allsource.__all__} - {name}
+    bases = itertools.takewhile(lambda base: base.__name__ not in exported, cls.__mro__)
+    by_name: dict[str, Attribute | Callable[..., Any]] = {}
+    for base in reversed([base for base in bases if base.__module__.startswith("allsource")]):
+        by_name |= {attribute.name: attribute for attribute in declared_attributes(base)}
+        for key, value in vars(base).items():
+            if isinstance(value, property | functools.cached_property):
+                getter: Any = value.fget if isinstance(value, property) else value.func
+                by_name[key] = Attribute(key, returned(getter), getter.__doc__ or "")
+            elif inspect.isfunction(value) or isinstance(value, classmethod | staticmethod):
+                by_name[key] = getattr(cls, key)
+    hidden = INTERNAL.get(name, "").split()
+    return {key: value for key, value in by_name.items() if not key.startswith("_") and key not in hidden}
+
+
+def constructor(name: str) -> Callable[..., Any] | None:
+    """The class's handwritten constructor. That of a named tuple or a dataclass only repeats its fields."""
+    cls = lookup(name)
+    if "__init__" not in INTERNAL.get(name, ""):
+        for function in (cls.__init__, cls.__new__):
+            if inspect.isfunction(function) and function.__code__.co_filename.endswith(".py"):
+                return function
+    return None
+
+
+def attribute_table(attributes: list[Attribute], owner: str) -> str:
+    defaults = field_defaults(lookup(owner))
+    rows = [("attribute", "type", "description"), ("---",) * 3]
+    for name, type_, docstring in attributes:
+        description = linked(" ".join(docstring.split()), owner)
+        if name in defaults:
+            description = f"{description} Default: `{value_text(defaults[name])}`.".strip()
+        rows.append((f"`{name}`", f"`{type_}`" if type_ else "", description))
+    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in rows)
+
+
+def field_defaults(cls: type) -> dict[str, Any]:
+    if cls.__name__ not in INSTANTIATED:
+        return {}
+    parameters = inspect.signature(cls).parameters.values()
+    return {field.name: field.default for field in parameters if field.default is not field.empty}
+
+
+# -- pages
+
+
+def function_entry(name: str, function: Callable[..., Any], owner: str) -> Iterator[str]:
+    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    opening = f"{'async ' * is_async}def {name}"
+    binding = inspect.getattr_static(lookup(owner), name, None)
+    if isinstance(binding, classmethod | staticmethod):
+        opening = f"@{type(binding).__name__}\n{opening}"
+    if name not in FIXTURES:
+        yield signature(opening, function, f" -> {returned(function)}")
+    yield markdown(inspect.getdoc(function), owner)
+
+
+def class_entry(name: str) -> Iterator[str]:
+    cls, create = lookup(name), constructor(name)
+    if create is not None:
+        yield signature(f"class {name}", create)
+    if cls.__base__.__name__ in PAGE_OF:
+        yield linked(f"A subclass of `{cls.__base__.__name__}`.", name)
+    yield markdown(cls.__doc__, name)
+    if create is not None:
+        yield markdown(create.__doc__, name)
+    if name in MIRRORS:
+        return
+    documented = members(name)
+    if attributes := [member for member in documented.values() if isinstance(member, Attribute)]:
+        yield attribute_table(attributes, name)
+    for key, member in documented.items():
+        if not isinstance(member, Attribute):
+            yield f"### `{name}.{key}`"
+            yield from function_entry(key, member, name)
+
+
+def render(page: Page) -> str:
+    blocks = [
+        f"# Python API: {page.title}",
+        "<!-- Generated by scripts/python_reference.py. Edit the docstrings, not this file. -->",
+        "<!-- fmt:off -->",  # ruff would reformat the examples, and the page would then be stale
+        page.introduction,
+    ]
+    for name in page.names.split():
+        value = lookup(name)
+        blocks.append(f"## `{name}`")
+        blocks += class_entry(name) if inspect.isclass(value) else function_entry(name, value, name)
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def reference() -> dict[Path, str]:
+    return {FOLDER / f"{stem}.md": render(page) for stem, page in PAGES.items()}
+
+
+if __name__ == "__main__":
+    for path, text in reference().items():
+        path.write_text(text)
