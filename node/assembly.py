@@ -498,7 +498,9 @@ def _http_app(
     app = make_app(
         participation,
         limits=limits,
-        metrics_render=lambda: render(metrics, participation.view),
+        metrics_render=lambda: render(
+            metrics, participation.view.samples(), participation.view.storage_properties()
+        ),
         readiness=participation.waits_for,
         answered=instruments.http_answered,
         checkpoints=checkpoints,

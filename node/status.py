@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -19,7 +18,7 @@ from allsource.cluster.consensus.reassignment import Move
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.cluster_map import Member as MapMember
-from allsource.cluster.membership.liveness import SUSPECT, UP
+from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.replica_names import node_of
 from allsource.config.durability import guarantee_of
@@ -32,16 +31,13 @@ from allsource.node.backups import backup_age_s
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.lag import GroupLags
-from allsource.node.observe.insecure_callers import InsecureCallers, InsecureCalls
-from allsource.node.observe.prometheus import (
-    ClockMetrics,
-    MembershipMetrics,
-    PartitionMetrics,
-    RetentionMetrics,
-)
+from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.observe.prometheus import Sample
+from allsource.node.replica.clock_watch import ClockMetrics
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.node.retention.service import Retention
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.model.errors import Corrupt
 
@@ -172,7 +168,7 @@ class NodeStatus:
             "durability_means": promise.meaning,
             "open_to_others": exposure_of(self._settings),
             **_modes(self._settings),
-            "insecure_calls": self.insecure_calls(),
+            "insecure_calls": self.insecure_callers.metrics(),
             "clock_warnings": member.clock_watch.warnings() if member is not None else [],
             "retention_holds": [one._asdict() for one in member.retention.holds] if member else [],
             "suspended_policies": self._suspended_policies(),
@@ -299,49 +295,58 @@ class NodeStatus:
             faults.append("this node knows no leader of any partition, so it serves nothing")
         return faults
 
-    # -- /metrics (`prometheus.NodeView`)
-
-    def info(self) -> Mapping[str, str]:
-        """The labels of the node's info metric."""
-        return {
-            "cluster": self._settings.cluster_name,
-            "node": self._node_id,
-            "storage": self._settings.storage.backend,
-            "durability": guarantee_of(self._settings).durability,
-        }
-
     @property
     def is_ready(self) -> bool:
         """Whether `/health/ready` reports ready."""
         return not self.waits_for()
 
-    @property
-    def queue_length(self) -> int:
-        """Appends in the ingest queue."""
-        return len(self._queue)
+    # -- /metrics
 
-    @property
-    def queue_capacity(self) -> int:
-        """Appends that the ingest queue can hold."""
-        return self._queue.capacity
-
-    def partition_metrics(self) -> Iterable[PartitionMetrics]:
-        """Metrics of the partitions hosted here, except the cluster map's partition."""
-        member = self._member()
+    def samples(self) -> Iterator[Sample]:
+        """The node's state, by the names in `prometheus.METRICS`."""
+        settings, member = self._settings, self._member()
+        durability = guarantee_of(settings).durability
+        yield "node_info", 1, settings.cluster_name, self._node_id, settings.storage.backend, durability
+        yield "ready", self.is_ready
+        yield "queue_length", len(self._queue)
+        yield "queue_capacity", self._queue.capacity
+        yield "queue_fill_ratio", len(self._queue) / self._queue.capacity
+        groups = member.core.groups if member is not None else {}
+        hosted = [group for partition, group in groups.items() if partition != self._map().control]
+        yield "partitions_without_owner", sum(group.leader is None for group in hosted)
+        yield "partitions_damaged", len(self.damaged)
+        yield from self._membership_samples()
+        yield "subscription_reads_waiting", member.service.long_polls.count if member is not None else 0
+        for name, (members, lag) in sorted(self.group_metrics().items()):
+            yield "group_members", members, name
+            yield "group_events_behind", lag, name
+        yield "retention_suspended", member is not None and member.retention.stored.suspended
+        clocks = member.clock_watch.figures if member is not None else ClockMetrics()
+        yield "clock_offset_seconds", clocks.offset_s
+        yield "clock_step_seconds", clocks.step_s
+        yield "clock_timestamps_ahead_seconds", clocks.timestamps_ahead_s
+        yield "backup_age_seconds", backup_age_s(self._storage, time.time())
+        yield "security_transitional", bool(transition_of(settings))
+        for calls in self.insecure_callers.metrics():
+            yield "insecure_calls", calls["total"], calls["kind"]
+            yield "insecure_calls_open", calls["open"], calls["kind"]
+        yield "storage_pressure", self.refuses_appends
         if member is not None:
-            for group in member.core.groups.values():
-                if group.partition != self._map().control:
-                    yield _partition_metrics(group, member.replica.commit_index(group.partition))
+            yield from _retention_samples(member.retention)
+            for group in hosted:
+                yield from _partition_samples(group, member.replica.commit_index(group.partition))
 
-    @property
-    def waiting_reads(self) -> int:
-        """The number of long polls waiting here."""
-        member = self._member()
-        return member.service.long_polls.count if member is not None else 0
-
-    def backup_age_s(self) -> float:
-        """The age of the newest backup that this node knows of, or NaN."""
-        return backup_age_s(self._storage, time.time())
+    def _membership_samples(self) -> Iterator[Sample]:
+        newest, moves = self._map(), self._moves()
+        yield "map_version", newest.version
+        for state in MemberState:
+            yield "members", sum(node.state is state for node in newest.members), state.value
+        yield "moves", len(moves)
+        yield "moves_missing_entries", sum(new.lacks or 0 for move in moves for new in move.catching_up)
+        yield "partitions_unavailable", len(self._unavailable(self._member()))
+        for peer in sorted(node.id for node in newest.members if node.id != self._node_id):
+            for liveness in (UP, SUSPECT, DOWN):
+                yield "peer_state", self._state(peer) == liveness, peer, liveness
 
     def group_metrics(self) -> Mapping[str, GroupMetrics]:
         """Metrics of the consumer groups that this node coordinates, including those without members."""
@@ -357,47 +362,6 @@ class NodeStatus:
             for name, lag in self._group_lags.measured(member.service.submit, led).items()
         }
         return {**busy, **measured}
-
-    def membership_metrics(self) -> MembershipMetrics:
-        """Metrics of the cluster map in use, and of the reassignments in progress."""
-        newest, moves = self._map(), self._moves()
-        members = Counter(one.state.value for one in newest.members)
-        return MembershipMetrics(
-            newest.version,
-            {state.value: members[state.value] for state in MemberState},
-            len(moves),
-            sum(one.lacks or 0 for move in moves for one in move.catching_up),
-            len(self._unavailable(self._member())),
-        )
-
-    def retention_metrics(self) -> RetentionMetrics:
-        """What retention has deleted, and what consumer groups hold back."""
-        member, held, by_parked = self._member(), Counter[str](), Counter[str]()
-        if member is None:
-            return RetentionMetrics(0, held, by_parked, False)
-        for hold in member.retention.holds:
-            held[hold.group] += hold.events
-            by_parked[hold.group] += hold.by_parked
-        retention = member.retention
-        return RetentionMetrics(retention.deleted_events, held, by_parked, retention.stored.suspended)
-
-    def clock_metrics(self) -> ClockMetrics:
-        """The state of the clocks."""
-        member = self._member()
-        return member.clock_watch.figures if member is not None else ClockMetrics()
-
-    @property
-    def is_transitional(self) -> bool:
-        """Whether TLS or authentication is configured but optional."""
-        return bool(transition_of(self._settings))
-
-    def insecure_calls(self) -> list[InsecureCalls]:
-        """The calls that a stricter mode would reject."""
-        return self.insecure_callers.figures()
-
-    def peer_states(self) -> Mapping[str, str]:
-        """The state of every other node."""
-        return {one.id: self._state(one.id) for one in self._map().members if one.id != self._node_id}
 
     @property
     def refuses_appends(self) -> bool:
@@ -460,19 +424,28 @@ def _last_position(member: ServingNode, partition: int, commit: int) -> int:
         return 0
 
 
-def _partition_metrics(group: Group, commit: int) -> PartitionMetrics:
-    leadership = group.leadership
-    return PartitionMetrics(
-        partition=group.partition,
-        owner=group.leader,
-        leads=leadership is not None,
-        term=group.term,
-        commit_index=commit,
-        last_index=group.log.last_index,
-        commit_lag_entries=_lag(group, commit),
-        uncommitted_bytes=leadership.uncommitted_bytes if leadership is not None else 0,
-        followers=tuple(leadership.followers()) if leadership is not None else (),
-    )
+def _partition_samples(group: Group, commit: int) -> Iterator[Sample]:
+    partition, leadership = str(group.partition), group.leadership
+    if group.leader is not None:
+        yield "partition_owner", 1, partition, group.leader
+    yield "partition_leads", leadership is not None, partition
+    yield "partition_term", group.term, partition
+    yield "partition_commit_index", commit, partition
+    yield "partition_last_index", group.log.last_index, partition
+    yield "partition_commit_lag_entries", _lag(group, commit), partition
+    yield "partition_uncommitted_bytes", leadership.uncommitted_bytes if leadership else 0, partition
+    for follower, lag, is_replicating in leadership.followers() if leadership else ():
+        if lag is not None:
+            yield "partition_follower_lag_entries", lag, partition, follower
+        yield "partition_follower_replicating", is_replicating, partition, follower
+
+
+def _retention_samples(retention: Retention) -> Iterator[Sample]:
+    yield "retention_deleted_events", retention.deleted_events
+    for group in sorted({hold.group for hold in retention.holds}):
+        holds = [hold for hold in retention.holds if hold.group == group]
+        yield "retention_held_events", sum(hold.events for hold in holds), group
+        yield "retention_held_by_parked_events", sum(hold.by_parked for hold in holds), group
 
 
 def _lag(group: Group, commit: int) -> int:

@@ -1,6 +1,6 @@
 """Counts the callers that a node accepts only in a transitional mode (`tls.mode`, `auth.anonymous`).
 
-The operator reads these figures to learn whether a stricter mode would reject anyone. A *call* is an
+The operator reads these metrics to learn whether a stricter mode would reject anyone. A *call* is an
 authenticated connection on the native port, and a request on the HTTP port. A subscription can stay open
 for days without a new call, so open calls are reported as well as the time of the last one.
 """
@@ -65,12 +65,12 @@ class InsecureCallers:
 
         return end
 
-    def figures(self) -> list[InsecureCalls]:
-        """The figures of each kind. `quiet_s` is 0 while a call is open, and None if there never was one.
+    def metrics(self) -> list[InsecureCalls]:
+        """The metrics of each kind. `quiet_s` is 0 while a call is open, and None if there never was one.
         `sources` are the addresses of open calls, or else that of the last call."""
-        return [self._figures(kind, tally) for kind, tally in self._tallies.items()]
+        return [self._metrics(kind, tally) for kind, tally in self._tallies.items()]
 
-    def _figures(self, kind: Kind, tally: _Tally) -> InsecureCalls:
+    def _metrics(self, kind: Kind, tally: _Tally) -> InsecureCalls:
         quiet_s, sources = None, []
         if tally.open:
             quiet_s, sources = 0, [source for source, _ in tally.open.most_common(SOURCES_MAX)]

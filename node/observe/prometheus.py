@@ -1,8 +1,8 @@
 """Exports a node's metrics in the Prometheus text format, for `GET /metrics`.
 
 `LockFreeMetrics` does the counting, because the counters of `prometheus_client` take a lock for each
-update; the library only formats. For each scrape, a new collector turns a snapshot and the node's state
-(`NodeView`) into metric families.
+update; the library only formats. `METRICS` declares each metric. A scrape fills that table with a snapshot
+of the counters and with the samples of the node's state (`node.status`).
 
 Names are `allsource_<what>_<unit or total>`. The daemon's counters are exported from the start, at zero and
 with all their labels, so alerts work before the first incident and `rate` sees that incident. With 32
@@ -17,8 +17,7 @@ from __future__ import annotations
 import platform
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
@@ -26,135 +25,41 @@ from prometheus_client.metrics_core import (
     CounterMetricFamily,
     GaugeMetricFamily,
     HistogramMetricFamily,
-    InfoMetricFamily,
     Metric,
 )
 from prometheus_client.registry import Collector
 
-from allsource.cluster.consensus.leadership import FollowerMetrics
-from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
+from allsource.cluster.membership.liveness import DOWN, SUSPECT
 from allsource.config.version import VERSION
-from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
-from allsource.node.observe.insecure_callers import InsecureCalls
 from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot
 from allsource.storage.model import errors
 
-
-class PartitionMetrics(NamedTuple):
-    """One hosted partition as the node sees it."""
-
-    partition: int
-    owner: str | None
-    """The partition's leader, if known."""
-    leads: bool
-    """Whether that is this node."""
-    term: int
-    commit_index: int
-    last_index: int
-    """Index of the last entry in this node's log."""
-    commit_lag_entries: int
-    """Entries between the highest commit index that a leader reported and this node's own."""
-    uncommitted_bytes: int
-    """Bytes that this node has proposed as leader and that are not committed yet; 0 on a follower."""
-    followers: tuple[FollowerMetrics, ...]
-    """Empty unless this node leads it."""
+Sample = tuple[str, float, *tuple[str, ...]]
+"""A name in `METRICS`, a value, and the values of the metric's labels."""
 
 
-class MembershipMetrics(NamedTuple):
-    """The cluster map as this node sees it, and the progress of moves in the partitions that it leads."""
+class Gauge(NamedTuple):
+    """A metric that can rise and fall. `text` is its help text."""
 
-    map_version: int
-    members: Mapping[str, int]
-    """How many members are joining, member and leaving."""
-    moves: int
-    """Partitions led by this node whose replicas differ from the target replicas."""
-    missing_entries: int
-    """Entries that the new replicas of those partitions still lack."""
-    unavailable: int = 0
-    """Partitions of the whole cluster for which this node knows no live leader."""
-
-
-class ClockMetrics(NamedTuple):
-    """The state of the clocks, in seconds."""
-
-    offset_s: float = 0.0
-    """How far this node's clock is ahead of the median of the nodes' clocks."""
-    step_s: float = 0.0
-    """How far this node's clock has recently stepped forward."""
-    timestamps_ahead_s: float = 0.0
-    """How far the newest timestamp in this node's partitions is in the future."""
-
-
-class RetentionMetrics(NamedTuple):
-    """The events that this node's retention has deleted, and those that each consumer group holds back."""
-
-    deleted: int
-    held: Mapping[str, int]
-    held_by_parked: Mapping[str, int]
-    is_suspended: bool
-
-
-class NodeView(Protocol):
-    """The node state that `/metrics` exports in addition to the counters."""
-
-    def info(self) -> Mapping[str, str]:
-        """The labels of `allsource_node_info`."""
-        ...
-
-    @property
-    def is_ready(self) -> bool: ...
-
-    @property
-    def queue_length(self) -> int: ...
-
-    @property
-    def queue_capacity(self) -> int: ...
-
-    def partition_metrics(self) -> Iterable[PartitionMetrics]: ...
-
-    @property
-    def damaged(self) -> Mapping[int, str]:
-        """The partitions whose local replica is corrupt, each with the reason."""
-        ...
-
-    def peer_states(self) -> Mapping[str, str]:
-        """`"up"`, `"suspect"` or `"down"` for each other node."""
-        ...
-
-    def membership_metrics(self) -> MembershipMetrics: ...
-
-    def retention_metrics(self) -> RetentionMetrics: ...
-
-    def clock_metrics(self) -> ClockMetrics: ...
-
-    @property
-    def is_transitional(self) -> bool: ...
-
-    def insecure_calls(self) -> list[InsecureCalls]: ...
-
-    @property
-    def waiting_reads(self) -> int: ...
-
-    def backup_age_s(self) -> float: ...
-
-    def group_metrics(self) -> Mapping[str, GroupMetrics]: ...
-
-    @property
-    def refuses_appends(self) -> bool: ...
-
-    def storage_properties(self) -> Mapping[str, int]:
-        """The storage backend's metrics by snake_case name. A name may carry one label in Prometheus
-        notation: `sst_bytes{family="events"}`."""
-        ...
-
-
-class _Help(NamedTuple):
     text: str
-    label: str = ""
-    values: tuple[str, ...] = ()
-    """The values of the label that the daemon uses."""
+    labels: tuple[str, ...] = ()
+
+
+class Counter(NamedTuple):
+    """A metric that only rises. It has at most one label."""
+
+    text: str
+    labels: tuple[str, ...] = ()
+    initial: tuple[str, ...] = ()
+    """The values of the label that are exported before their first increment."""
+
+
+class Latency(NamedTuple):
+    """A histogram of durations."""
+
+    text: str
 
 
 _REASONS = tuple(
@@ -179,392 +84,272 @@ _REASONS = tuple(
     )
 )
 
-_COUNTERS = {
-    names.EVENTS: _Help("Events in the committed appends that this node acknowledged."),
-    names.APPENDS: _Help("Appends committed and acknowledged."),
-    names.DUPLICATES: _Help(
+_PARTITION, _FOLLOWER, _GROUP = ("partition",), ("partition", "follower"), ("group",)
+
+METRICS: Mapping[str, Gauge | Counter | Latency] = {
+    "build_info": Gauge("The versions of allsource and Python.", ("version", "python")),
+    "node_info": Gauge("Labels that identify this node.", ("cluster", "node", "storage", "durability")),
+    "ready": Gauge("1 while the node is ready (/health/ready)."),
+    "uptime_seconds": Gauge("Seconds since the node started."),
+    names.EVENTS: Counter("Events in the committed appends that this node acknowledged."),
+    names.APPENDS: Counter("Appends committed and acknowledged."),
+    names.DUPLICATES: Counter(
         "Retries of an append that was already committed, which returned the original result."
     ),
-    names.BYTES: _Help("Bytes of the log records of committed appends."),
-    names.CONFLICTS: _Help(
+    names.BYTES: Counter("Bytes of the log records of committed appends."),
+    names.CONFLICTS: Counter(
         "Appends rejected because a stream version, tag number or mark was not as expected."
     ),
-    names.REJECTIONS: _Help(
+    names.REJECTIONS: Counter(
         "Rejected requests, by error code. Requests that could not be parsed are not counted.",
-        "reason",
+        ("reason",),
         _REASONS,
     ),
-    names.LIMITED: _Help(
+    names.LIMITED: Counter(
         "Requests and connections rejected because their user reached a per-user limit, by limit.",
-        "limit",
+        ("limit",),
         ("connections", "bytes_per_s", "events_per_s", "tag_bytes"),
     ),
-    names.HTTP_ANSWERS: _Help(
-        "HTTP responses, by status code.", "status", ("200", "201", "400", "404", "409", "503", "504")
+    names.HTTP_ANSWERS: Counter(
+        "HTTP responses, by status code.", ("status",), ("200", "201", "400", "404", "409", "503", "504")
     ),
-    names.UNKNOWN_OUTCOMES: _Help(
+    names.UNKNOWN_OUTCOMES: Counter(
         "Appends that ended with an unknown outcome: they may or may not have been committed."
     ),
-    names.FORWARDS: _Help("Requests forwarded to another node."),
-    names.DELETED_PASSED: _Help("Deleted events that subscribers and consumer groups passed over."),
-    names.ERRORS: _Help("Unexpected internal errors."),
-    names.HEARTBEATS: _Help("Heartbeats, sent and received.", "direction", ("sent", "received")),
-    names.SUSPICIONS: _Help(
-        "Times that this node marked a peer as suspect or down.", "state", (SUSPECT, DOWN)
+    names.FORWARDS: Counter("Requests forwarded to another node."),
+    names.DELETED_PASSED: Counter("Deleted events that subscribers and consumer groups passed over."),
+    names.ERRORS: Counter("Unexpected internal errors."),
+    names.HEARTBEATS: Counter("Heartbeats, sent and received.", ("direction",), ("sent", "received")),
+    names.SUSPICIONS: Counter(
+        "Times that this node marked a peer as suspect or down.", ("state",), (SUSPECT, DOWN)
     ),
-    names.LEADERSHIP_CHANGES: _Help(
-        "Partition leaderships that this node gained or lost.", "change", ("gained", "lost")
+    names.LEADERSHIP_CHANGES: Counter(
+        "Partition leaderships that this node gained or lost.", ("change",), ("gained", "lost")
+    ),
+    names.COMMIT: Latency("Append latency, from entering the queue to the commit."),
+    names.FSYNC: Latency("Duration of storage syncs."),
+    names.QUERY: Latency("Read latency, from receiving the request to the response."),
+    "queue_length": Gauge("Appends in the ingest queue."),
+    "queue_capacity": Gauge("Appends that the ingest queue can hold."),
+    "queue_fill_ratio": Gauge("Fraction of the ingest queue in use."),
+    "partition_owner": Gauge(
+        "1 for the partition's leader, if this node knows it.", ("partition", "owner")
+    ),
+    "partition_leads": Gauge("1 if this node leads the partition.", _PARTITION),
+    "partition_term": Gauge("Raft term.", _PARTITION),
+    "partition_commit_index": Gauge(
+        "Index of the last entry that this node knows to be committed.", _PARTITION
+    ),
+    "partition_last_index": Gauge("Index of the last entry in this node's log.", _PARTITION),
+    "partition_commit_lag_entries": Gauge(
+        "Entries that the leader has committed and this node has not committed yet.", _PARTITION
+    ),
+    "partition_uncommitted_bytes": Gauge(
+        "On the leader: bytes of entries that are waiting for a quorum.", _PARTITION
+    ),
+    "partition_follower_lag_entries": Gauge(
+        "On the leader: entries that the follower is not known to have on disk. Absent until the follower "
+        "first accepts a message from this leader.",
+        _FOLLOWER,
+    ),
+    "partition_follower_replicating": Gauge(
+        "On the leader: 1 while it reaches the follower and knows where their logs match.", _FOLLOWER
+    ),
+    "partitions_without_owner": Gauge(
+        "Partitions with a replica on this node for which it knows no leader."
+    ),
+    "partitions_damaged": Gauge("Partitions whose replica on this node is corrupt and out of service."),
+    "map_version": Gauge("Version of the cluster map that this node has applied."),
+    "members": Gauge("Members in this node's cluster map, by state.", ("state",)),
+    "moves": Gauge("On the leader: partitions whose replicas have not yet moved to their target nodes."),
+    "moves_missing_entries": Gauge(
+        "On the leader: entries that new replicas of its partitions still lack."
+    ),
+    "partitions_unavailable": Gauge(
+        "Partitions of the whole cluster for which this node knows no live leader."
+    ),
+    "subscription_reads_waiting": Gauge("Subscription reads that are waiting for new events (long polls)."),
+    "group_members": Gauge("On the group's coordinator: members of the consumer group.", _GROUP),
+    "group_events_behind": Gauge(
+        "On the group's coordinator: the lag of the consumer group, in events.", _GROUP
+    ),
+    "retention_deleted_events": Counter(
+        "Events that this node, as a leader, deleted under a retention policy."
+    ),
+    "retention_suspended": Gauge("1 while the retention policies are suspended after a restore."),
+    "retention_held_events": Gauge(
+        "Expired events in this node's replicas that wait for the consumer group.", _GROUP
+    ),
+    "retention_held_by_parked_events": Gauge(
+        "Those of the held events that are parked, or follow a parked event.", _GROUP
+    ),
+    "peer_state": Gauge("1 for the current state of each peer, as this node sees it.", ("peer", "state")),
+    "clock_offset_seconds": Gauge(
+        "How far this node's clock is ahead of the median of the nodes' clocks; negative if it is behind."
+    ),
+    "clock_step_seconds": Gauge(
+        "For an hour after this node's clock has stepped by more than 5 s: how far; negative if backward."
+    ),
+    "clock_timestamps_ahead_seconds": Gauge(
+        "How far the newest event timestamp in this node's partitions is in the future."
+    ),
+    "backup_age_seconds": Gauge(
+        "Age of the newest complete backup that this node was told of; NaN if there is none."
+    ),
+    "security_transitional": Gauge(
+        "1 while tls.mode or auth.anonymous lets this node accept plain or anonymous callers."
+    ),
+    "insecure_calls": Counter(
+        "Native connections and HTTP requests that only a transitional mode accepts, by kind.", ("kind",)
+    ),
+    "insecure_calls_open": Gauge(
+        "Open native connections and HTTP requests that only a transitional mode accepts, by kind.",
+        ("kind",),
+    ),
+    "storage_pressure": Gauge(
+        "1 while this node would reject appends because its disk is too slow or nearly full. If it is "
+        "nearly full, other nodes take over its leaderships."
     ),
 }
+"""Every node exports these, in this order."""
 
-_HISTOGRAMS = {
-    names.QUERY: "Read latency, from receiving the request to the response.",
-    names.COMMIT: "Append latency, from entering the queue to the commit.",
-    names.FSYNC: "Duration of storage syncs.",
+STORAGE_METRICS: Mapping[str, Gauge | Counter] = {
+    "disk_free_bytes": Gauge("Free bytes available to this process on the data directory's disk."),
+    "scavenge_failures": Counter("Scavenging rounds and purges that failed and will be repeated."),
+    "scavenge_last_purge_timestamp_seconds": Gauge(
+        "Unix time of the last complete purge; 0 if there was none."
+    ),
+    "scavenge_pending_deletions": Gauge("Deletions whose data is still in this node's logs."),
+    "scavenge_removed_bytes": Counter("Bytes that scavenging removed from the logs."),
+    "scavenge_rewritten_entries": Counter("Log entries that scavenging rewrote."),
+    "scrub_bytes": Counter("Bytes of logs and indexes that were read and verified in the background."),
+    "scrub_last_pass_timestamp_seconds": Gauge(
+        "Unix time when the last complete scrub ended; 0 if none has."
+    ),
+    "entries": Gauge("Log entries held in memory, all partitions."),
+    "streams": Gauge("Streams held in memory, all partitions."),
+    "unsynced_writes": Gauge("Writes since the last sync."),
+    "postgres_syncs": Counter("Transactions committed at the PostgreSQL server."),
+    "postgres_reads": Counter("Queries sent to the PostgreSQL server."),
+    "postgres_unsynced_bytes": Gauge("Bytes waiting to be committed to the PostgreSQL server."),
+    "postgres_view_lag_entries": Gauge("Committed entries that the tables and views do not show yet."),
+    "postgres_view_failures": Counter("Times that the tables and views could not be brought up to date."),
+    "rocksdb_memtable_bytes": Gauge("Memory used by the write buffers."),
+    "rocksdb_immutable_memtables": Gauge(
+        "Full write buffers waiting to be flushed. Appends are rejected at 4."
+    ),
+    "rocksdb_sst_bytes": Gauge("Size of all SST files, including those that only an open snapshot needs."),
+    "rocksdb_live_sst_bytes": Gauge("Size of the SST files of the current version."),
+    "rocksdb_blob_bytes": Gauge("Size of the live blob files (large values)."),
+    "rocksdb_pending_compaction_bytes": Gauge("Estimated bytes that compaction still has to rewrite."),
+    "rocksdb_level0_files": Gauge("SST files in level 0. Appends are rejected at 64."),
+    "rocksdb_estimated_keys": Gauge("Estimated number of keys."),
+    "rocksdb_write_stopped": Gauge("1 while RocksDB has stopped writes, which blocks the event loop."),
+    "rocksdb_delayed_write_bytes_per_second": Gauge("RocksDB's throttled write rate; 0 if not throttled."),
+    "rocksdb_running_compactions": Gauge("Running compactions."),
+    "rocksdb_running_flushes": Gauge("Running flushes."),
+    "rocksdb_background_errors": Counter("Flushes and compactions that failed."),
+    "rocksdb_block_cache_usage_bytes": Gauge(
+        "Memory used by the block cache, including indexes and filters."
+    ),
+    "rocksdb_block_cache_capacity_bytes": Gauge("Capacity of the block cache."),
+    "rocksdb_wal_bytes": Gauge("Size of the write-ahead logs, which a restart replays."),
 }
-
-_STORAGE = {
-    "disk_free_bytes": "Free bytes available to this process on the data directory's disk.",
-    "scavenge_failures": "Scavenging rounds and purges that failed and will be repeated.",
-    "scavenge_last_purge_timestamp_seconds": "Unix time of the last complete purge; 0 if there was none.",
-    "scavenge_pending_deletions": "Deletions whose data is still in this node's logs.",
-    "scavenge_removed_bytes": "Bytes that scavenging removed from the logs.",
-    "scavenge_rewritten_entries": "Log entries that scavenging rewrote.",
-    "scrub_bytes": "Bytes of logs and indexes that were read and verified in the background.",
-    "scrub_last_pass_timestamp_seconds": "Unix time when the last complete scrub ended; 0 if none has.",
-    "entries": "Log entries held in memory, all partitions.",
-    "streams": "Streams held in memory, all partitions.",
-    "unsynced_writes": "Writes since the last sync.",
-    "postgres_syncs": "Transactions committed at the PostgreSQL server.",
-    "postgres_reads": "Queries sent to the PostgreSQL server.",
-    "postgres_unsynced_bytes": "Bytes waiting to be committed to the PostgreSQL server.",
-    "postgres_view_lag_entries": "Committed entries that the tables and views do not show yet.",
-    "postgres_view_failures": "Times that the tables and views could not be brought up to date.",
-    "rocksdb_memtable_bytes": "Memory used by the write buffers.",
-    "rocksdb_immutable_memtables": "Full write buffers waiting to be flushed. Appends are rejected at 4.",
-    "rocksdb_sst_bytes": "Size of all SST files, including those that only an open snapshot needs.",
-    "rocksdb_live_sst_bytes": "Size of the SST files of the current version.",
-    "rocksdb_blob_bytes": "Size of the live blob files (large values).",
-    "rocksdb_pending_compaction_bytes": "Estimated bytes that compaction still has to rewrite.",
-    "rocksdb_level0_files": "SST files in level 0. Appends are rejected at 64.",
-    "rocksdb_estimated_keys": "Estimated number of keys.",
-    "rocksdb_write_stopped": "1 while RocksDB has stopped writes, which blocks the event loop.",
-    "rocksdb_delayed_write_bytes_per_second": "RocksDB's throttled write rate; 0 if not throttled.",
-    "rocksdb_running_compactions": "Running compactions.",
-    "rocksdb_running_flushes": "Running flushes.",
-    "rocksdb_background_errors": "Flushes and compactions that failed.",
-    "rocksdb_block_cache_usage_bytes": "Memory used by the block cache, including indexes and filters.",
-    "rocksdb_block_cache_capacity_bytes": "Capacity of the block cache.",
-    "rocksdb_wal_bytes": "Size of the write-ahead logs, which a restart replays.",
-}
-_STORAGE_COUNTERS = frozenset(
-    (
-        "postgres_syncs",
-        "postgres_reads",
-        "postgres_view_failures",
-        "rocksdb_background_errors",
-        "scavenge_failures",
-        "scavenge_removed_bytes",
-        "scavenge_rewritten_entries",
-        "scrub_bytes",
-    )
-)
-
-_PEER_STATES = (UP, SUSPECT, DOWN)
+"""A node exports those that its storage reports, with the prefix `storage_`."""
 
 # Two edges for each power of two, from 33 us to 8.6 s. They are ends of the histogram's buckets, so
 # the counts are exact (but for a duration of exactly an edge, which Prometheus would count below it).
 _EDGES_NS = [edge for power in range(15, 33) for edge in (1 << power, 3 << (power - 1))] + [1 << 33]
 
 
-def render(metrics: LockFreeMetrics, view: NodeView) -> tuple[bytes, str]:
-    """The response body and its content type."""
+def render(
+    metrics: LockFreeMetrics, state: Iterable[Sample], storage: Mapping[str, int]
+) -> tuple[bytes, str]:
+    """The response body and its content type. `storage` has the storage's own metrics by name. Such a name
+    may carry one label in Prometheus notation: `sst_bytes{family="events"}`."""
+    snapshot = metrics.snapshot()
+    own: list[Sample] = [
+        ("build_info", 1, VERSION, platform.python_version()),
+        ("uptime_seconds", snapshot.uptime),
+    ]
     registry = CollectorRegistry(auto_describe=False)
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
-    registry.register(_NodeCollector(metrics.snapshot(), view))
+    registry.register(_Families([*_node_families(snapshot, [*own, *state]), *_storage_families(storage)]))
     return generate_latest(registry), CONTENT_TYPE_LATEST
 
 
-class _NodeCollector(Collector):
-    """One scrape."""
+class _Families(Collector):
+    """The metric families of one scrape."""
 
-    def __init__(self, snapshot: MetricsSnapshot, view: NodeView) -> None:
-        self._snapshot = snapshot
-        self._view = view
+    def __init__(self, families: list[Metric]) -> None:
+        self._families = families
 
-    def collect(self) -> Iterator[Metric]:
-        view = self._view
-        yield InfoMetricFamily("allsource_build", "The versions of allsource and Python.", value=_build())
-        yield InfoMetricFamily("allsource_node", "Labels that identify this node.", value=dict(view.info()))
-        yield _gauge("ready", "1 while the node is ready (/health/ready).", view.is_ready)
-        yield _gauge("uptime_seconds", "Seconds since the node started.", self._snapshot.uptime)
-        yield from _counters(self._snapshot)
-        yield from _histograms(self._snapshot)
-        yield from _queue(view)
-        yield from _partitions(list(view.partition_metrics()))
-        yield _gauge(
-            "partitions_damaged",
-            "Partitions whose replica on this node is corrupt and out of service.",
-            len(view.damaged),
+    def collect(self) -> list[Metric]:
+        return self._families
+
+
+def _node_families(snapshot: MetricsSnapshot, samples: Iterable[Sample]) -> Iterator[Metric]:
+    """The metrics of the table, and any others that were recorded under a name of their own."""
+    table = dict(METRICS)
+    for name in snapshot.histograms:
+        table.setdefault(name, Latency(f"The node's latency histogram {name}."))
+    labelled = {name for name, label in snapshot.counters if label}
+    for name, _ in snapshot.counters:
+        table.setdefault(
+            name, Counter(f"The node's counter {name}.", ("label",) if name in labelled else ())
         )
-        yield from _membership(view.membership_metrics())
-        yield _gauge(
-            "subscription_reads_waiting",
-            "Subscription reads that are waiting for new events (long polls).",
-            view.waiting_reads,
-        )
-        yield from _groups(view.group_metrics())
-        yield from _retention(view.retention_metrics())
-        yield _peers(view.peer_states())
-        yield from _clocks(view.clock_metrics())
-        yield _gauge(
-            "backup_age_seconds",
-            "Age of the newest complete backup that this node was told of; NaN if there is none.",
-            view.backup_age_s(),
-        )
-        yield from _transition(view)
-        yield _gauge(
-            "storage_pressure",
-            "1 while this node would reject appends because its disk is too slow or nearly full. If it "
-            "is nearly full, other nodes take over its leaderships.",
-            view.refuses_appends,
-        )
-        yield from _storage(view.storage_properties())
-
-
-@cache
-def _build() -> dict[str, str]:
-    return {"version": VERSION, "python": platform.python_version()}
-
-
-def _gauge(name: str, text: str, value: float) -> Metric:
-    return GaugeMetricFamily(f"allsource_{name}", text, value)
-
-
-def _transition(view: NodeView) -> Iterator[Metric]:
-    yield _gauge(
-        "security_transitional",
-        "1 while tls.mode or auth.anonymous lets this node accept plain or anonymous callers.",
-        view.is_transitional,
-    )
-    total = CounterMetricFamily(
-        "allsource_insecure_calls",
-        "Native connections and HTTP requests that only a transitional mode accepts, by kind.",
-        labels=["kind"],
-    )
-    still_open = GaugeMetricFamily(
-        "allsource_insecure_calls_open",
-        "Open native connections and HTTP requests that only a transitional mode accepts, by kind.",
-        labels=["kind"],
-    )
-    for calls in view.insecure_calls():
-        total.add_metric([calls["kind"]], calls["total"])
-        still_open.add_metric([calls["kind"]], calls["open"])
-    yield from (total, still_open)
-
-
-def _clocks(clocks: ClockMetrics) -> Iterator[Metric]:
-    yield _gauge(
-        "clock_offset_seconds",
-        "How far this node's clock is ahead of the median of the nodes' clocks; negative if it is behind.",
-        clocks.offset_s,
-    )
-    yield _gauge(
-        "clock_step_seconds",
-        "For an hour after this node's clock has stepped by more than 5 s: how far; negative if backward.",
-        clocks.step_s,
-    )
-    yield _gauge(
-        "clock_timestamps_ahead_seconds",
-        "How far the newest event timestamp in this node's partitions is in the future.",
-        clocks.timestamps_ahead_s,
-    )
-
-
-def _counters(snapshot: MetricsSnapshot) -> Iterator[Metric]:
-    by_name = {name: dict.fromkeys(help_.values, 0) for name, help_ in _COUNTERS.items()}
-    for (name, label), n in sorted(snapshot.counters.items()):
-        by_name.setdefault(name, {})[label] = n
-    for name, by_label in by_name.items():
-        help_ = _COUNTERS.get(name) or _Help(f"The node's counter {name}.", _label_of(by_label))
-        labels = [help_.label] if help_.label else []
-        family = CounterMetricFamily(f"allsource_{_safe(name)}", help_.text, labels=labels)
-        if not labels:
-            family.add_metric([], sum(by_label.values()))
-        for label, n in by_label.items() if labels else ():
-            family.add_metric([label], n)
-        yield family
-
-
-def _label_of(by_label: Mapping[str, int]) -> str:
-    return "label" if any(by_label) else ""
-
-
-def _histograms(snapshot: MetricsSnapshot) -> Iterator[Metric]:
-    for name in sorted(_HISTOGRAMS.keys() | snapshot.histograms.keys()):
-        histogram = snapshot.histograms.get(name) or Histogram()
-        text = _HISTOGRAMS.get(name, f"The node's latency histogram {name}.")
-        counts = histogram.cumulative(_EDGES_NS)
-        buckets = [(repr(edge / 1e9), float(n)) for edge, n in zip(_EDGES_NS, counts, strict=True)]
-        yield HistogramMetricFamily(
-            f"allsource_{_safe(name)}_seconds",
-            text,
-            buckets=[*buckets, ("+Inf", float(histogram.count))],
-            sum_value=histogram.sum,
-        )
-
-
-def _queue(view: NodeView) -> Iterator[Metric]:
-    length, capacity = view.queue_length, view.queue_capacity
-    yield _gauge("queue_length", "Appends in the ingest queue.", length)
-    yield _gauge("queue_capacity", "Appends that the ingest queue can hold.", capacity)
-    yield _gauge("queue_fill_ratio", "Fraction of the ingest queue in use.", length / capacity)
-
-
-# By the fields of `PartitionMetrics`.
-_PARTITION = {
-    "leads": "1 if this node leads the partition.",
-    "term": "Raft term.",
-    "commit_index": "Index of the last entry that this node knows to be committed.",
-    "last_index": "Index of the last entry in this node's log.",
-    "commit_lag_entries": "Entries that the leader has committed and this node has not committed yet.",
-    "uncommitted_bytes": "On the leader: bytes of entries that are waiting for a quorum.",
-}
-_FOLLOWER = {
-    "lag_entries": "On the leader: entries that the follower is not known to have on disk. Absent until "
-    "the follower first accepts a message from this leader.",
-    "replicating": "On the leader: 1 while it reaches the follower and knows where their logs match.",
-}
-
-
-def _partitions(figures: Iterable[PartitionMetrics]) -> Iterator[Metric]:
-    own = {name: _of_a_partition(name, text) for name, text in _PARTITION.items()}
-    followers = {
-        name: _of_a_partition(f"follower_{name}", text, "follower") for name, text in _FOLLOWER.items()
-    }
-    owner = _of_a_partition("owner", "1 for the partition's leader, if this node knows it.", "owner")
-    ownerless = 0
-    for figure in figures:
-        partition = str(figure.partition)
-        for name, family in own.items():
-            family.add_metric([partition], getattr(figure, name))
-        if figure.owner is None:
-            ownerless += 1
+    series: dict[str, dict[tuple[str, ...], float]] = {name: {} for name in table}
+    for name, value, *labels in samples:
+        series[name][tuple(labels)] = value
+    for name, metric in table.items():
+        if isinstance(metric, Latency):
+            yield _histogram(name, metric.text, snapshot.histograms.get(name) or Histogram())
+        elif isinstance(metric, Counter):
+            yield _family(name, metric, series[name] or _counts(snapshot, name, metric))
         else:
-            owner.add_metric([partition, figure.owner], 1)
-        for follower, lag, replicating in figure.followers:
-            if lag is not None:
-                followers["lag_entries"].add_metric([partition, follower], lag)
-            followers["replicating"].add_metric([partition, follower], replicating)
-    yield from (owner, *own.values(), *followers.values())
-    yield _gauge(
-        "partitions_without_owner",
-        "Partitions with a replica on this node for which it knows no leader.",
-        ownerless,
-    )
+            yield _family(name, metric, series[name])
 
 
-def _of_a_partition(name: str, text: str, *labels: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(f"allsource_partition_{name}", text, labels=["partition", *labels])
+def _counts(snapshot: MetricsSnapshot, name: str, metric: Counter) -> dict[tuple[str, ...], float]:
+    counts = {label: n for (counter, label), n in sorted(snapshot.counters.items()) if counter == name}
+    if not metric.labels:
+        return {(): sum(counts.values())}
+    return {(label,): n for label, n in (dict.fromkeys(metric.initial, 0) | counts).items()}
 
 
-def _storage(figures: Mapping[str, int]) -> Iterator[Metric]:
+def _storage_families(properties: Mapping[str, int]) -> Iterator[Metric]:
     families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
-    for key, value in sorted(figures.items()):
+    for key, value in sorted(properties.items()):
         name, _, label = key.partition("{")
         label_name, _, label_value = label.rstrip("}").partition("=")
-        family = families.get(name)
-        if family is None:
-            kind = CounterMetricFamily if name in _STORAGE_COUNTERS else GaugeMetricFamily
-            text = _STORAGE.get(name, f"The storage backend's metric {name}.")
-            labels = [label_name] if label else []
-            family = families[name] = kind(f"allsource_storage_{_safe(name)}", text, labels=labels)
-        family.add_metric([label_value.strip('"')] if label else [], value)
+        if name not in families:
+            metric = STORAGE_METRICS.get(name) or Gauge(f"The storage backend's metric {name}.")
+            labels = (label_name,) if label else ()
+            families[name] = _family(f"storage_{name}", metric._replace(labels=labels), {})
+        families[name].add_metric([label_value.strip('"')] if label else [], value)
     yield from families.values()
 
 
-def _membership(figures: MembershipMetrics) -> Iterator[Metric]:
-    yield _gauge(
-        "map_version", "Version of the cluster map that this node has applied.", figures.map_version
-    )
-    family = GaugeMetricFamily(
-        "allsource_members", "Members in this node's cluster map, by state.", labels=["state"]
-    )
-    for state, count in figures.members.items():
-        family.add_metric([state], count)
-    yield family
-    yield _gauge(
-        "moves",
-        "On the leader: partitions whose replicas have not yet moved to their target nodes.",
-        figures.moves,
-    )
-    yield _gauge(
-        "moves_missing_entries",
-        "On the leader: entries that new replicas of its partitions still lack.",
-        figures.missing_entries,
-    )
-    yield _gauge(
-        "partitions_unavailable",
-        "Partitions of the whole cluster for which this node knows no live leader.",
-        figures.unavailable,
-    )
-
-
-def _groups(figures: Mapping[str, GroupMetrics]) -> Iterator[Metric]:
-    members = GaugeMetricFamily(
-        "allsource_group_members",
-        "On the group's coordinator: members of the consumer group.",
-        labels=["group"],
-    )
-    behind = GaugeMetricFamily(
-        "allsource_group_events_behind",
-        "On the group's coordinator: the lag of the consumer group, in events.",
-        labels=["group"],
-    )
-    for name, (count, events) in sorted(figures.items()):
-        members.add_metric([name], count)
-        behind.add_metric([name], events)
-    yield from (members, behind)
-
-
-def _retention(figures: RetentionMetrics) -> Iterator[Metric]:
-    yield CounterMetricFamily(
-        "allsource_retention_deleted_events",
-        "Events that this node, as a leader, deleted under a retention policy.",
-        figures.deleted,
-    )
-    yield GaugeMetricFamily(
-        "allsource_retention_suspended",
-        "1 while the retention policies are suspended after a restore.",
-        int(figures.is_suspended),
-    )
-    held = GaugeMetricFamily(
-        "allsource_retention_held_events",
-        "Expired events in this node's replicas that wait for the consumer group.",
-        labels=["group"],
-    )
-    by_parked = GaugeMetricFamily(
-        "allsource_retention_held_by_parked_events",
-        "Those of the held events that are parked, or follow a parked event.",
-        labels=["group"],
-    )
-    for name, events in sorted(figures.held.items()):
-        held.add_metric([name], events)
-        by_parked.add_metric([name], figures.held_by_parked[name])
-    yield from (held, by_parked)
-
-
-def _peers(states: Mapping[str, str]) -> Metric:
-    family = GaugeMetricFamily(
-        "allsource_peer_state",
-        "1 for the current state of each peer, as this node sees it.",
-        labels=["peer", "state"],
-    )
-    for peer, state in sorted(states.items()):
-        for possible in _PEER_STATES:
-            family.add_metric([peer, possible], int(state == possible))
+def _family(
+    name: str, metric: Gauge | Counter, series: Mapping[tuple[str, ...], float]
+) -> CounterMetricFamily | GaugeMetricFamily:
+    kind = CounterMetricFamily if isinstance(metric, Counter) else GaugeMetricFamily
+    family = kind(f"allsource_{_safe(name)}", metric.text, labels=metric.labels)
+    for labels, value in series.items():
+        family.add_metric(labels, value)
     return family
+
+
+def _histogram(name: str, text: str, histogram: Histogram) -> Metric:
+    counts = histogram.cumulative(_EDGES_NS)
+    buckets = [(repr(edge / 1e9), float(n)) for edge, n in zip(_EDGES_NS, counts, strict=True)]
+    return HistogramMetricFamily(
+        f"allsource_{_safe(name)}_seconds",
+        text,
+        buckets=[*buckets, ("+Inf", float(histogram.count))],
+        sum_value=histogram.sum,
+    )
 
 
 def _safe(name: str) -> str:

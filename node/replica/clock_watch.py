@@ -8,17 +8,28 @@ nodes that share a wrong clock, cannot tell a fault from a correction, so they o
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.clocks import DIFFERENCE_MAX_US, ClusterClock
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.observe.prometheus import ClockMetrics
 
 STEP_REPORTED_US = 3_600_000_000
 """How long a step of the clock is reported, unless it is undone."""
 
 _UNITS = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
+
+
+class ClockMetrics(NamedTuple):
+    """The state of the clocks, in seconds."""
+
+    offset_s: float = 0.0
+    """How far this node's clock is ahead of the median of the nodes' clocks."""
+    step_s: float = 0.0
+    """How far this node's clock has recently stepped forward."""
+    timestamps_ahead_s: float = 0.0
+    """How far the newest timestamp in this node's partitions is in the future."""
 
 
 class ClockWatch:

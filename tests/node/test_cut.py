@@ -14,6 +14,7 @@ from allsource.config.load import load_settings
 from allsource.config.schema import Limits
 from allsource.node import cut
 from allsource.storage.files.cut import CUT, read_cut
+from tests.node.observe.exposition import sampled
 from tests.support.nodes import settings_in
 from tests.support.trading import (
     after_billing,
@@ -54,7 +55,7 @@ async def append(nodes, within="60s"):
 
 
 def queued(nodes):
-    return nodes.running["n1"].parts.participation.view.queue_length
+    return int(sampled(nodes.running["n1"].parts.participation.view, "queue_length"))
 
 
 async def test_an_append_waits_for_the_release_and_reads_do_not(one):

@@ -23,6 +23,7 @@ from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, stre
 from allsource.storage.model.log import PartitionState
 from tests.node.appends import append, events, marks_alone
 from tests.node.members import Cluster, Link, streams_in, until
+from tests.node.observe.exposition import sampled
 
 
 async def test_a_pending_replica_is_shown() -> None:
@@ -38,10 +39,9 @@ async def test_a_pending_replica_is_shown() -> None:
         assert moves
         assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
         assert all(move["catching_up"] == [{"node": "n4", "missing_entries": None}] for move in moves)
-        figures = view.membership_metrics()
-        assert figures.map_version == 1
-        assert figures.moves == len(moves)
-        assert figures.members == {"joining": 1, "member": 3, "leaving": 0}
+        assert sampled(view, "map_version") == 1
+        assert sampled(view, "moves") == len(moves)
+        assert [sampled(view, "members", state) for state in ("joining", "member", "leaving")] == [1, 3, 0]
 
 
 async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
@@ -168,14 +168,14 @@ async def test_a_node_without_replicas_that_knows_no_leader_is_not_ready() -> No
         assert view.is_ready
         cluster.kill(keeps)
         await until(lambda: not view.is_ready)
-        assert view.membership_metrics().unavailable == 1
+        assert sampled(view, "partitions_unavailable") == 1
 
 
 async def test_a_partition_without_a_replica_makes_every_node_unready_and_an_outage_does_not() -> None:
     async with Cluster(2, partitions=2, replication_factor=1) as cluster:
         view = cluster.views["n1"]
         cluster.kill("n2")
-        await until(lambda: view.membership_metrics().unavailable == 1)
+        await until(lambda: sampled(view, "partitions_unavailable") == 1)
         assert view.is_ready
         cluster.map = lose(cluster.map, "n2")
         assert not view.is_ready
@@ -187,7 +187,7 @@ async def test_a_leader_whose_only_replica_is_corrupt_is_not_shown_as_leader_by_
         view = cluster.views["n1"]
         await until(lambda: view.describe()["partitions"][partition]["owner"] == "n2")
         cluster.members["n2"].driver.quarantine(partition, Corrupt("a bad record"))
-        await until(lambda: view.membership_metrics().unavailable == 1)
+        await until(lambda: sampled(view, "partitions_unavailable") == 1)
         assert view.describe()["partitions"][partition]["owner"] is None
 
 

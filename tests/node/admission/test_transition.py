@@ -67,7 +67,7 @@ class Running:
             return response.status, "" if response.ok else json.loads(text)["error"]
 
     def calls(self, figure: str) -> dict[str, int]:
-        found: Any = self.node.parts.participation.view.insecure_calls()
+        found: Any = self.node.parts.participation.view.insecure_callers.metrics()
         return {one["kind"]: one[figure] for one in found if one[figure]}
 
 
@@ -201,7 +201,7 @@ def test_the_quiet_time_starts_when_the_last_call_ends() -> None:
     callers = InsecureCallers(lambda: now_us[0])
 
     def plain_http() -> tuple[int, int | None, list[str]]:
-        [one] = [one for one in callers.figures() if one["kind"] == "plain_http"]
+        [one] = [one for one in callers.metrics() if one["kind"] == "plain_http"]
         return one["open"], one["quiet_s"], one["sources"]
 
     assert plain_http() == (0, None, [])

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from allsource.node.status import NodeStatus
+
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
 _SUFFIXES = {"counter": ("_total", "_created"), "histogram": ("_bucket", "_sum", "_count")}
 _FOREIGN_UNITS = re.compile(r"_(ms|us|ns|milliseconds|microseconds|minutes|kb|mb|kilobytes|megabytes)(_|$)")
@@ -72,3 +74,9 @@ def _of_family(family: Metric) -> Iterator[str]:
         edges = [s.labels["le"] for s in family.samples if s.name.endswith("_bucket")]
         if counts != sorted(counts) or counts[-1:] != totals or edges[-1:] != ["+Inf"]:
             yield f"{name}: its buckets contradict each other"
+
+
+def sampled(status: NodeStatus, name: str, *labels: str) -> float:
+    """The current value of one series of a node's state."""
+    (value,) = (value for metric, value, *rest in status.samples() if (metric, *rest) == (name, *labels))
+    return value

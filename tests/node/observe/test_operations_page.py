@@ -5,29 +5,19 @@ from __future__ import annotations
 import ast
 import re
 from pathlib import Path
-from typing import cast
 
-from allsource.node.observe import prometheus
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.observe.prometheus import NodeView, render
+from allsource.node.observe.prometheus import STORAGE_METRICS, render
 from tests.examples import page
 from tests.node.observe.exposition import families_of
 from tests.node.observe.promql import grouped_by, metrics_in
-from tests.support.metrics import View
 
 ROOT = Path(__file__).resolve().parents[3]
 
 
-class WholeView(View):
-    """A node status that has every metric that any node can have."""
-
-    def storage_properties(self) -> dict[str, int]:
-        return dict.fromkeys(prometheus._STORAGE, 1)
-
-
 def wanted() -> list[str]:
     """The expected rows of the metrics table, which uses the help texts of `/metrics`."""
-    body, _ = render(LockFreeMetrics(), cast(NodeView, WholeView()))
+    body, _ = render(LockFreeMetrics(), (), dict.fromkeys(STORAGE_METRICS, 1))
     found = []
     for family in families_of(body.decode()).values():
         if family.name.startswith("allsource_"):

@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
 
 import pytest
 
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.observe.prometheus import (
-    NodeView,
-    render,
-)
+from allsource.node.observe.prometheus import METRICS, Gauge, Latency, Sample, render
+from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.node.status import NodeStatus
+from allsource.storage.model.errors import Corrupt
 from allsource.storage.open import open_storage
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.node.appends import append, events
 from tests.node.members import Cluster, streams_in, until
 from tests.node.observe.exposition import families_of
-from tests.support.metrics import View
 
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 """Values by name and labels."""
@@ -32,9 +31,11 @@ def metrics() -> LockFreeMetrics:
     return LockFreeMetrics(iter((1000.0, 1009.0)).__next__)
 
 
-def scrape(metrics: LockFreeMetrics, view: NodeView | None = None) -> Series:
+def scrape(
+    metrics: LockFreeMetrics, state: Iterable[Sample] = (), storage: Mapping[str, int] | None = None
+) -> Series:
     """The series as Prometheus would parse them."""
-    body, content_type = render(metrics, view or View())
+    body, content_type = render(metrics, state, storage or {})
     assert content_type.startswith("text/plain")
     return {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
@@ -71,51 +72,32 @@ def test_the_exposition_reports_what_was_recorded(metrics: LockFreeMetrics) -> N
     assert buckets[float("inf")] == 4
 
 
-def test_the_exposition_describes_the_node(metrics: LockFreeMetrics) -> None:
-    found = scrape(metrics)
-    assert found["allsource_node_info", (("cluster", 'a \\ "b"\n'), ("node", "n1"))] == 1
+def test_the_exposition_has_the_samples_and_the_storage_metrics(metrics: LockFreeMetrics) -> None:
+    state: list[Sample] = [
+        ("node_info", 1, 'a \\ "b"\n', "n1", "memory", "os"),
+        ("ready", False),
+        ("insecure_calls", 3, "plain_http"),
+        ("retention_deleted_events", 4),
+    ]
+    storage = {
+        'sst_bytes{family="b"}': 2,
+        'sst_bytes{family="a"}': 1,
+        "block_cache-usage": 4096,
+        "rocksdb_background_errors": 5,
+    }
+    found = scrape(metrics, state, storage)
+    identity = (("cluster", 'a \\ "b"\n'), ("durability", "os"), ("node", "n1"), ("storage", "memory"))
+    assert found["allsource_node_info", identity] == 1
     (build,) = [dict(labels) for name, labels in found if name == "allsource_build_info"]
     assert build.keys() == {"version", "python"}
     assert found["allsource_ready", ()] == 0
-    assert found["allsource_storage_pressure", ()] == 1
-    assert found["allsource_partitions_damaged", ()] == 1
-    assert found["allsource_queue_length", ()] == 3
-    assert found["allsource_queue_capacity", ()] == 12
-    assert found["allsource_queue_fill_ratio", ()] == 0.25
-    assert found["allsource_peer_state", (("peer", "n3"), ("state", "down"))] == 1
-    assert found["allsource_peer_state", (("peer", "n3"), ("state", "up"))] == 0
+    assert found["allsource_insecure_calls_total", (("kind", "plain_http"),)] == 3
+    assert found["allsource_retention_deleted_events_total", ()] == 4
     assert found["allsource_storage_block_cache_usage", ()] == 4096
     assert found["allsource_storage_sst_bytes", (("family", "a"),)] == 1
     assert found["allsource_storage_sst_bytes", (("family", "b"),)] == 2
     assert found["allsource_storage_rocksdb_background_errors_total", ()] == 5
     assert found["process_resident_memory_bytes", ()] > 0
-
-
-def test_the_exposition_describes_the_partitions(metrics: LockFreeMetrics) -> None:
-    found = scrape(metrics)
-    of_each = {
-        "leads": (1, 0),
-        "term": (4, 5),
-        "commit_index": (17, 0),
-        "last_index": (24, 2),
-        "commit_lag_entries": (0, 6),
-        "uncommitted_bytes": (900, 0),
-    }
-    for name, values in of_each.items():
-        series = [found[f"allsource_partition_{name}", (("partition", p),)] for p in "01"]
-        assert tuple(series) == values, name
-    several = {
-        (name.removeprefix("allsource_partition_"), *(value for _, value in labels)): n
-        for (name, labels), n in found.items()
-        if name.startswith("allsource_partition_") and len(labels) > 1
-    }
-    assert several == {
-        ("owner", "n1", "0"): 1,
-        ("follower_lag_entries", "n2", "0"): 7,
-        ("follower_replicating", "n2", "0"): 1,
-        ("follower_replicating", "n3", "0"): 0,
-    }, "nothing is said of what is not known"
-    assert found["allsource_partitions_without_owner", ()] == 1
 
 
 def test_daemon_counters_exist_before_their_first_increment(metrics: LockFreeMetrics) -> None:
@@ -176,13 +158,7 @@ def properties_of(backend: str, directory: Path) -> Mapping[str, int]:
 def test_backend_specific_metrics_have_help_texts(
     metrics: LockFreeMetrics, backend: str, tmp_path: Path
 ) -> None:
-    figures = properties_of(backend, tmp_path / "data")
-
-    class Stored(View):
-        def storage_properties(self) -> Mapping[str, int]:
-            return figures
-
-    body, _ = render(metrics, Stored())
+    body, _ = render(metrics, (), properties_of(backend, tmp_path / "data"))
     of_storage = {n: f for n, f in families_of(body.decode()).items() if n.startswith("allsource_storage_")}
     assert len(of_storage) > 2
     unexplained = [n for n, f in of_storage.items() if f.documentation.startswith("The storage backend's")]
@@ -201,7 +177,73 @@ def test_backend_specific_metrics_have_help_texts(
 
 
 def scrape_member(cluster: Cluster, node_id: str) -> Series:
-    return scrape(cluster.metrics[node_id], cluster.views[node_id])
+    view = cluster.views[node_id]
+    return scrape(cluster.metrics[node_id], view.samples(), view.storage_properties())
+
+
+@pytest.mark.parametrize("has_joined", [True, False])
+async def test_a_node_samples_every_gauge_with_the_labels_of_the_table(has_joined: bool) -> None:
+    async with Cluster(3) as cluster:
+        member = cluster.members["n1"] if has_joined else None
+        storage, queue = cluster.storages["n1"], cluster.queues["n1"]
+        view = NodeStatus(cluster.settings, "n1", storage, queue, lambda: member, lambda: cluster.map)
+        samples = list(view.samples())
+    for name, _, *labels in samples:
+        metric = METRICS[name]
+        assert not isinstance(metric, Latency)
+        assert len(labels) == len(metric.labels), name
+    gauges = {name for name, metric in METRICS.items() if isinstance(metric, Gauge) and not metric.labels}
+    assert gauges - {name for name, *_ in samples} == {"uptime_seconds"}
+
+
+async def test_a_node_reports_its_queue_and_its_corrupt_replicas() -> None:
+    async with Cluster(1) as cluster:
+        member, queue = cluster.members["n1"], LockFreeEventQueue[Any](16)
+        for item in range(4):
+            queue.try_push(item)
+        member.driver.quarantine(5, Corrupt("record 7 fails its CRC"))
+        await until(lambda: 5 in cluster.views["n1"].damaged)
+        storage = cluster.storages["n1"]
+        view = NodeStatus(cluster.settings, "n1", storage, queue, lambda: member, lambda: cluster.map)
+        found = scrape(LockFreeMetrics(), view.samples())
+    assert found["allsource_queue_length", ()] == 4
+    assert found["allsource_queue_capacity", ()] == 16
+    assert found["allsource_queue_fill_ratio", ()] == 0.25
+    assert found["allsource_partitions_damaged", ()] == 1
+
+
+async def test_a_node_reports_its_partitions() -> None:
+    async with Cluster(3) as cluster:
+        leader = cluster.leader(0).core.node_id
+        follower, other = sorted(set(cluster.members) - {leader})
+        await until(lambda: cluster.members[follower].replica.leader_of(0) == leader)
+        for node in (leader, follower):
+            found, group = scrape_member(cluster, node), cluster.members[node].core.groups[0]
+            expected = {
+                "leads": node == leader,
+                "term": group.term,
+                "commit_index": cluster.members[node].replica.commit_index(0),
+                "last_index": group.log.last_index,
+            }
+            for name, value in expected.items():
+                assert found[f"allsource_partition_{name}", (("partition", "0"),)] == value, name
+            assert found["allsource_partition_owner", (("owner", leader), ("partition", "0"))] == 1
+            of_follower = (
+                "allsource_partition_follower_replicating",
+                (("follower", other), ("partition", "0")),
+            )
+            assert (of_follower in found) == (node == leader)
+
+
+async def test_the_lag_of_a_follower_is_absent_until_it_responds() -> None:
+    async with Cluster(3) as cluster:
+        dead = cluster.leader(0).core.node_id
+        cluster.kill(dead)
+        await until(lambda: any(member.core.is_leader(0) for member in cluster.members.values()))
+        found = scrape_member(cluster, cluster.leader(0).core.node_id)
+    labels = (("follower", dead), ("partition", "0"))
+    assert found["allsource_partition_follower_replicating", labels] == 0
+    assert ("allsource_partition_follower_lag_entries", labels) not in found
 
 
 async def test_a_node_reports_the_lag_of_its_followers() -> None:
@@ -257,3 +299,6 @@ async def test_an_isolated_node_is_not_ready_and_knows_no_leaders() -> None:
         assert scrape_member(cluster, "n1")["allsource_ready", ()] == 0
         down = (("peer", "n2"), ("state", "down"))
         assert scrape_member(cluster, "n1")["allsource_peer_state", down] == 1
+        up = (("peer", "n2"), ("state", "up"))
+        assert scrape_member(cluster, "n1")["allsource_peer_state", up] == 0
+        assert not [name for name, _ in scrape_member(cluster, "n1") if name == "allsource_partition_owner"]

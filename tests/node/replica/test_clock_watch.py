@@ -9,6 +9,7 @@ from allsource.cluster.membership.clocks import ClusterClock
 from allsource.node.replica.clock_watch import STEP_REPORTED_US, ClockWatch
 from tests.node.appends import append, events
 from tests.node.members import Cluster, until
+from tests.node.observe.exposition import sampled
 
 YEAR_S = 365 * 86_400
 YEAR_US = YEAR_S * 1_000_000
@@ -41,11 +42,11 @@ async def test_a_single_node_reports_its_step_and_then_the_timestamps_that_it_le
         view = cluster.views["n1"]
         assert warnings_of(cluster, "n1") == ()
         cluster.ahead_us["n1"] = YEAR_US
-        await until(lambda: view.clock_metrics().step_s > YEAR_S - 60)
+        await until(lambda: sampled(view, "clock_step_seconds") > YEAR_S - 60)
         assert "365 days" in warnings_of(cluster, "n1")[0]
         await cluster.ask("n1", append(("s", events(1))))
         cluster.ahead_us["n1"] = 0
-        await until(lambda: view.clock_metrics().timestamps_ahead_s > YEAR_S - 600)
+        await until(lambda: sampled(view, "clock_timestamps_ahead_seconds") > YEAR_S - 600)
         assert any("timestamp on node n1 is 365 days" in one for one in warnings_of(cluster, "n1"))
 
 
@@ -53,7 +54,7 @@ async def test_every_node_names_the_wrong_clock_and_no_event_gets_its_time():
     async with Cluster(3) as cluster:
         cluster.ahead_us["n2"] = YEAR_US
         await until(lambda: all(warnings_of(cluster, node) for node in cluster.members))
-        await until(lambda: cluster.views["n2"].clock_metrics().offset_s > YEAR_S - 60)
+        await until(lambda: sampled(cluster.views["n2"], "clock_offset_seconds") > YEAR_S - 60)
         for node in cluster.members:
             assert any("node n2 is 365 days ahead" in one for one in warnings_of(cluster, node))
         for number in range(32):
