@@ -2,48 +2,32 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 from collections.abc import Iterator
 
-from scripts.import_graph import ROOT, TOP_FOLDERS, folders, modules
+from scripts.import_graph import ROOT, modules
 from tests.examples import fenced
 from tests.support.layers import PURE
 
 MAP = fenced((ROOT / "ARCHITECTURE.md").read_text(), "")[0]
-_NAME = re.compile(r"(?<![\w/])([a-z_]+)/")
 
 
-def drawn() -> Iterator[tuple[str, list[str]]]:
-    """Each package in the map, with its lines."""
-    for block in re.split(r"^(?=\w)", MAP, flags=re.MULTILINE):
-        if block:
-            room, _, rest = block.partition("/")
-            yield room, rest.splitlines()
+def lines_by_folder() -> Iterator[tuple[str, str]]:
+    """Each line of the map, after the path of its folder. A subfolder is indented by two more spaces."""
+    path: list[str] = []
+    for line in MAP.splitlines():
+        depth = (len(line) - len(line.lstrip())) // 2
+        path[depth:] = [line.split()[0].removesuffix("/")]
+        yield "/".join(path), line
 
 
-def test_the_map_names_every_folder_and_no_other() -> None:
-    told = {room: set(_NAME.findall("\n".join(lines))) for room, lines in drawn()}
-    there: dict[str, set[str]] = {room: set() for room in TOP_FOLDERS}
-    for module in modules():
-        room, *inner, _ = module.path.relative_to(ROOT).parts
-        there[room].update(inner)
-    assert {room: told[room] for room in TOP_FOLDERS} == there
-
-
-def test_the_map_names_every_package_and_no_other() -> None:
+def test_the_map_has_one_line_for_each_package_and_top_level_folder() -> None:
     files = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    rooms = {name.partition("/")[0] for name in files.splitlines() if "/" in name}
-    assert {room for room, _ in drawn()} == {room for room in rooms if not room.startswith(".")}
+    top_level = {name.partition("/")[0] for name in files.splitlines() if "/" in name and name[0] != "."}
+    packages = {module.path.parent.relative_to(ROOT).as_posix() for module in modules()}
+    assert sorted(folder for folder, _ in lines_by_folder()) == sorted(top_level | packages)
 
 
-def test_the_map_says_which_folders_are_pure() -> None:
-    pure = {name.rpartition(".")[2] for name in PURE if name in folders()}
-    told = {
-        name
-        for room, lines in drawn()
-        for line in lines
-        if room in TOP_FOLDERS and line.endswith("pure")
-        for name in _NAME.findall(line)
-    }
-    assert told == pure
+def test_the_map_says_which_packages_are_pure() -> None:
+    pure = [module.path.parent for module in modules() if module.is_package and module.name in PURE]
+    assert {ROOT / folder for folder, line in lines_by_folder() if line.endswith(" pure")} == set(pure)

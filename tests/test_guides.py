@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import inspect
+import re
 import sqlite3
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -68,6 +69,22 @@ async def test_reading(names: dict[str, Any], capsys: pytest.CaptureFixture[str]
     names["event"] = NewEvent.json("OrderPaid")
     await run(token, names)
     assert names["page"].current_version == 251
+
+
+async def test_a_bad_token_raises_what_the_guide_says(names: dict[str, Any]) -> None:
+    client, event = names["client"], NewEvent.json("OrderPlaced")
+    partition, _, index = (await client.append("order-1", event)).token.partition(":")
+    with MemoryNode() as other, other.blocking_client(timeout_s=60) as stranger:
+        foreign = stranger.append("order-1", event).token
+    tokens = ("nonsense", foreign, f"{partition}:{int(index) + 1000}")
+    rows = re.findall(r"^\| [^|]+ \| `(\w+)` \| `(\w+)`[^|]*\|$", page("guides/reading"), re.MULTILINE)
+    for token, errors in zip(tokens, [row for row in rows if row[0] in names], strict=True):
+        for consistency, error in zip(("linearizable", "local"), errors, strict=True):
+            timeout_s = 0.5 if error == "Unavailable" else 60
+            with pytest.raises(names[error]):
+                await client.read_stream(
+                    "order-1", consistency=consistency, token=token, timeout_s=timeout_s
+                )
 
 
 async def test_tags_and_marks(names: dict[str, Any]) -> None:

@@ -15,7 +15,7 @@ from allsource.storage.model.errors import InvalidRequest
 ANY = -1
 """No expectation."""
 EXISTS = -2
-"""The stream has at least one event."""
+"""The stream exists, even if a truncation has left it empty."""
 NO_STREAM = 0
 """The stream has no event."""
 
