@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+import os
 import signal
+from collections.abc import Generator, Iterator
 
 import pytest
 
-from tests.tiers import is_full
+from allsource.cli.control import ports
 
+pytest_plugins = ["tests.tiers"]
 pytest.register_assert_rewrite("tests.support")
 
 
@@ -24,9 +28,29 @@ class _FailuresAtOnce:
             )
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if is_full(item.nodeid):
-        item.add_marker(pytest.mark.full)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the imported modules and the collected tests from the garbage collector. They live until the run
+    ends, and each full collection would traverse all of them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _ports_of_this_worker() -> Iterator[None]:
+    """Give each xdist worker its own ports. A port looks free while its node is starting or down, so
+    another worker could otherwise take it."""
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
+    is_free = ports._is_free
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ports, "_is_free", lambda port: port % workers == worker and is_free(port))
+        yield
 
 
 @pytest.hookimpl(trylast=True)  # after the terminal reporter's hook

@@ -118,7 +118,10 @@ async def one(clusters: Clusters) -> ClusterProcess:
     return await clusters.start(1, storage={"backend": "memory"})
 
 
-@pytest.mark.parametrize(("nodes", "each"), [(1, [32]), (2, [16, 16]), (4, [8] * 4), (8, [4] * 8)])
+@pytest.mark.parametrize(
+    ("nodes", "each"),
+    [(1, [32]), (2, [16, 16]), (4, [8] * 4), pytest.param(8, [4] * 8, marks=pytest.mark.alone)],
+)
 async def test_leaders_are_spread_evenly(clusters: Clusters, nodes: int, each: list[int]) -> None:
     cluster = await clusters.start(nodes)
     for node_id in cluster.ids:

@@ -19,7 +19,10 @@ from scripts.benchmarks.peers.report import BEGIN, CHART, END
 from scripts.benchmarks.peers.system import Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")
+pytestmark = [
+    pytest.mark.tooling,
+    pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux"),
+]
 
 PEERS = (sys.executable, ROOT / "scripts/bench_peers.py", "--rounds", "1")
 

@@ -10,6 +10,8 @@ from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, w
 from tests.releases.builds import FORMAT_2, build_of, upgrade
 from tests.support.cluster_files import file_of
 
+pytestmark = pytest.mark.tooling
+
 STREAMS = [f"order-{number}" for number in range(12)]
 REFUSAL = "cannot read deletion records"
 

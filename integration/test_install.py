@@ -24,6 +24,8 @@ from packaging.requirements import Requirement
 
 from allsource.node.compiled import building, loading
 
+pytestmark = pytest.mark.tooling
+
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("cli", "cluster", "config", "node", "sdk", "storage")
 ENVIRONMENT = {

@@ -7,6 +7,7 @@ import shutil
 import signal
 from collections import Counter
 
+import pytest
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
@@ -61,6 +62,7 @@ async def test_two_nodes_join_three_under_writers(clusters: Clusters) -> None:
     assert await faults(cluster, writers.history) == []
 
 
+@pytest.mark.alone
 async def test_one_node_grows_to_eight_and_shrinks_to_three(clusters: Clusters) -> None:
     """The cluster keeps its data, and writers run throughout."""
     cluster = await founded(clusters, 8, 1)

@@ -84,6 +84,7 @@ async def projected(command: str, directory: Path, count: int) -> list[str]:
     return printed.decode().splitlines()
 
 
+@pytest.mark.smoke
 @needs_curl
 async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     await shell("allsource init", tmp_path)  # what launch does first; test_init.py runs launch itself
@@ -113,6 +114,7 @@ async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     assert await projected(balances, tmp_path, 1) == ["account-bob 55"]
 
 
+@pytest.mark.smoke
 async def test_the_drill_of_the_quick_start(tmp_path: Path) -> None:
     drill, tests = commands(block("sh", "drill"))
     assert shlex.split(tests, comments=True) == ["scripts/test"]

@@ -8,9 +8,13 @@ import re
 from contextlib import chdir
 from pathlib import Path
 
+import pytest
+
 from allsource.cli.control.ports import free_ports
 from integration.harness import Clusters, needs_curl, shell
 from tests.releases.builds import FORMAT_1, build_of, upgrade
+
+pytestmark = pytest.mark.tooling
 
 
 def block(page: str, language: str, holding: str) -> str:

@@ -15,6 +15,8 @@ from allsource.client import Client
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
 from tests.releases.builds import FORMAT_2, FORMAT_3, ROOT, Build, build_of, upgrade
 
+pytestmark = pytest.mark.tooling
+
 LOAD = ROOT / "tests" / "releases" / "programs" / "load_103af6a.py"
 
 

@@ -13,6 +13,8 @@ from integration.harness import needs_curl
 from integration.machines import Network, why_unavailable
 from tests.examples import fenced, page
 
+pytestmark = pytest.mark.tooling
+
 NAMES = ("db1", "db2", "db3")
 STREAMS = 64
 PATIENCE_S = 90

@@ -34,12 +34,23 @@ def adopt_orphans() -> None:
 def children() -> dict[int, str]:
     """The live child processes and their command lines, excluding multiprocessing's helpers."""
     found: dict[int, str] = {}
+    if sys.platform != "linux" or not _has_children():
+        return found
     for listed in Path("/proc/self/task").glob("*/children"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread that has just ended
             for pid in map(int, listed.read_text().split()):
                 if (command := _command(pid)) is not None and "multiprocessing" not in command:
                     found[pid] = command
     return found
+
+
+def _has_children() -> bool:
+    """One system call, which saves most tests from reading a file for each thread. It reaps no child."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _command(pid: int) -> str | None:

@@ -16,7 +16,6 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from allsource.node.compiled.building import MYPY_VERSION
-from tests import tiers
 from tests.support.checkout import ROOT, Checkout
 
 INSTALL = [
@@ -121,21 +120,29 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 
 
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
+WORKERS = "-n 3 --maxschedchunk 4"
 COMPILED = (
-    "-n 3 -p tests.compiled tests/cluster tests/node tests/storage/model"
-    " tests/simulation/test_simulation.py"
+    "-p tests.compiled tests/cluster tests/node tests/storage/model tests/simulation/test_simulation.py"
 )
-RUNS = ["-n 3 tests", COMPILED, "integration"]
-QUICK, REST, ANY = "not slow and not full", "not slow and full", "slow or not slow"
+ANY = "slow or not slow"
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
+
+
+def full_run(markers: str) -> list[str]:
+    return [
+        f"pytest -m {markers} {WORKERS} tests",
+        f"pytest -m {markers} {WORKERS} {COMPILED}",
+        f"pytest -m ({markers}) and not alone -n 2 --dist loadgroup integration",
+        f"pytest -m ({markers}) and alone integration",
+    ]
 
 
 @pytest.mark.parametrize(
     ("arguments", "calls"),
     [
-        ([], [f"pytest -m {QUICK} -n 3 tests", f"pytest -m {QUICK} integration"]),
-        (["--full"], [f"pytest -m not slow {run}" for run in RUNS]),
-        (["--all"], [f"pytest -m {ANY} {run}" for run in RUNS]),
+        ([], [f"pytest -m not slow --quick {WORKERS}"]),
+        (["--full"], full_run("not slow")),
+        (["--all"], full_run(ANY)),
         (["tests/config", "-x"], ["pytest -m not slow tests/config -x"]),
         (["--coverage", "a"], [f"{MEASURED} -m not slow a", "coverage combine --quiet", "coverage report"]),
         (
@@ -170,30 +177,26 @@ def test_a_test_that_fails_fails_the_command(
 
 
 @pytest.mark.parametrize(
-    ("built", "status", "last"), [(3, 0, [f"pytest -m {ANY} integration"]), (1, 1, [])]
+    ("built", "status", "calls"),
+    [(3, 0, [call for call in full_run(ANY) if COMPILED not in call]), (1, 1, [])],
 )
 def test_a_missing_compiler_is_not_an_error_but_a_failed_build_is(
-    checkout: Checkout, built: int, status: int, last: list[str]
+    checkout: Checkout, built: int, status: int, calls: list[str]
 ) -> None:
     (checkout.root / "scripts/compile").write_text(f"#!/bin/sh\nexit {built}\n")
     done = checkout.run("test", checkout.python(), "--all")
-    assert (done.returncode, done.stdout.splitlines()) == (
-        status,
-        [*CHECKS, f"pytest -m {ANY} -n 3 tests", *last],
-    )
+    assert (done.returncode, done.stdout.splitlines()) == (status, [*CHECKS, *calls])
 
 
-def test_the_rest_repeats_nothing_of_the_quick_run(checkout: Checkout) -> None:
-    done = checkout.run("test", checkout.python(), "--rest")
-    calls = [f"-m {REST} -n 3 tests", f"-m not slow {COMPILED}", f"-m {REST} integration"]
-    assert (done.returncode, done.stdout.splitlines()) == (0, [f"pytest {call}" for call in calls])
-
-
-@pytest.mark.parametrize("pattern", [*tiers.FULL, *tiers.QUICK])
-def test_each_pattern_of_the_tiers_names_a_test(pattern: str) -> None:
-    path, _, name = pattern.partition("::")
-    files = [file for file in ROOT.glob(f"{path}*") if file.is_file()]
-    assert any(f"def {name.partition('[')[0] or 'test_'}" in file.read_text() for file in files)
+@pytest.mark.parametrize("failing", [*CHECKS, *full_run("not slow")])
+def test_each_stage_of_a_full_run_can_fail_it(checkout: Checkout, failing: str) -> None:
+    python = checkout.python()
+    stages = checkout.run("test", python, "--full").stdout.splitlines()
+    tool, _, arguments = failing.partition(" ")
+    with (checkout.root / ".venv/bin" / tool).open("a") as script:
+        script.write(f'[ "$*" != "{arguments}" ]\n')
+    done = checkout.run("test", python, "--full")
+    assert (done.returncode, done.stdout.splitlines()) == (1, stages[: stages.index(failing) + 1])
 
 
 def test_the_commit_hooks_run_the_same_checks() -> None:

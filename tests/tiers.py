@@ -1,55 +1,87 @@
-"""Which tests `scripts/test` leaves to `scripts/test --full`, so that it takes about five minutes.
+"""Selects the quick tier, which `scripts/test` runs: the tests that need nothing but the test process.
 
-The root `conftest.py` marks them `full`. Every package keeps tests in the quick run.
+A test states what else it needs with a marker from `NEEDS`. It also gets the marker of its folder, and
+`postgres` if it uses the shared server. A few `smoke` tests are in the quick tier whatever they need, so
+that it still starts a real cluster and kills a node. `scripts/test --full` runs every test.
 """
 
 from __future__ import annotations
 
-from fnmatch import fnmatchcase
+import re
+from pathlib import Path
 
-FULL = (
-    # The long simulation
-    "tests/simulation/test_mutants.py::",
-    "tests/simulation/test_simulation.py::test_schedules_hold[[][!0]",
-    "tests/simulation/test_simulation.py::test_schedules_with_deletion_send_clip_and_truncate_for_gaps[[]deletion",
-    # The lifecycle test, except one run on RocksDB
-    "tests/lifecycle/test_lifecycle.py::",
-    # Clusters of real processes
-    "integration/",
-    "tests/releases/test_stores.py::test_a_killed_format_1_cluster",
-    "tests/node/test_moved_nodes.py::",
-    # Floods, fuzzing and repeated crashes
-    "tests/node/test_floods.py::",
-    "tests/node/http/test_schemathesis.py::",
-    "tests/cluster/transport/test_server.py::test_what_clients_do_not_read_is_bounded_in_sum",
-    "tests/cluster/transport/test_server.py::test_a_client_that_does_not_read_is_not_read_either",
-    "tests/releases/test_migration_faults.py::",
-    "tests/storage/test_kill.py::",
-    "tests/storage/test_bombs.py::",
-    "tests/storage/embedded/test_embedded_kill.py::",
-    "tests/storage/postgres/test_postgres_places.py::",
-    "tests/storage/postgres/test_postgres_storage.py::test_reads_are_right_while_a_sync",
-    # Tests of the tests and benchmarks
-    "tests/lifecycle/test_lifecycle_mutants.py::",
-    "tests/storage/test_contract_bites.py::",
-    "tests/test_bench_queue.py::",
-    # The test suites of the `eventsourcing` library
-    "tests/pyeventsourcing/test_library_",
-    "tests/pyeventsourcing/test_version_10.py::",
-)
-"""Shell patterns for the beginning of a test's id."""
+import pytest
+from hypothesis import settings
 
-QUICK = (
-    "integration/test_readme.py::",
-    "integration/test_any_node.py::",
-    "tests/lifecycle/test_lifecycle.py::test_a_run_of_every_step_holds[[]rocksdb",
-)
-"""Exceptions to `FULL`."""
+ROOT = Path(__file__).resolve().parents[1]
+
+NEEDS = {
+    "process": "starts other processes, such as nodes or commands",
+    "postgres": "needs a PostgreSQL server",
+    "tooling": "needs a browser, a deployment tool, pip, mypy, mkdocs or the build of a release",
+    "long": "needs seconds: many seeds, a flood, a large store, or a wait for a real timer",
+}
+FOLDERS = {"integration": "process", "integration/console": "tooling", "integration/deploy": "tooling"}
+
+_MARKS_THE_MODULE = re.compile(rf"^pytestmark = .*\bmark\.({'|'.join(NEEDS)})\b", re.MULTILINE)
+
+# No deadline per example: the machine may be busy, and a slow example is not a failure
+# (pytest-timeout ends a hanging test). The printed blob reproduces a failure.
+settings.register_profile("full", deadline=None, print_blob=True)
+settings.register_profile("quick", settings.get_profile("full"), max_examples=15)
 
 
-def starts_with(test_id: str, patterns: tuple[str, ...]) -> bool:
-    return any(fnmatchcase(test_id, f"{pattern}*") for pattern in patterns)
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--quick", action="store_true", help="run only the quick tier (tests/tiers.py)")
 
 
-def is_full(test_id: str) -> bool:
-    return starts_with(test_id, FULL) and not starts_with(test_id, QUICK)
+def pytest_configure(config: pytest.Config) -> None:
+    for name, meaning in NEEDS.items():
+        config.addinivalue_line("markers", f"{name}: {meaning}")
+    config.addinivalue_line("markers", "smoke: is in the quick tier whatever it needs")
+    settings.load_profile("quick" if config.getoption("quick") else "full")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a module or a folder that has no test in the quick tier."""
+    if not config.getoption("quick"):
+        return None
+    if collection_path.is_dir() and _needs_of_folders(collection_path):
+        modules = list(collection_path.rglob("test_*.py"))
+    elif collection_path.match("test_*.py"):
+        modules = [collection_path]
+    else:
+        return None
+    return None if any(map(_may_have_quick_tests, modules)) else True
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    for need in _needs_of_folders(item.path):
+        item.add_marker(need)
+    if {"postgres_server", "postgres_schemas"} & set(getattr(item, "fixturenames", ())):
+        item.add_marker("postgres")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("quick"):
+        config.hook.pytest_deselected(items=[item for item in items if not _is_quick(item)])
+        items[:] = filter(_is_quick, items)
+    if hasattr(config, "workerinput"):  # a long test at the end would leave the other xdist workers idle
+        items.sort(key=lambda item: ("tooling" not in _markers(item), _markers(item).isdisjoint(NEEDS)))
+
+
+def _markers(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
+
+
+def _is_quick(item: pytest.Item) -> bool:
+    return "smoke" in _markers(item) or _markers(item).isdisjoint({*NEEDS, "slow"})
+
+
+def _may_have_quick_tests(module: Path) -> bool:
+    source = module.read_text()
+    return "mark.smoke" in source or not (_needs_of_folders(module) or _MARKS_THE_MODULE.search(source))
+
+
+def _needs_of_folders(path: Path) -> set[str]:
+    return {need for folder, need in FOLDERS.items() if path.is_relative_to(ROOT / folder)}

@@ -20,6 +20,11 @@ from integration.harness import PATIENCE_S
 from tests.orphans import children, kill_leaked
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Send this folder's tests to one xdist worker."""
+    item.add_marker(pytest.mark.xdist_group("console"))
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep this folder's tests together in a shuffled run, so that the shared fixtures start once."""

@@ -7,6 +7,8 @@ import pytest
 from tests.lifecycle.run import parse, run
 from tests.lifecycle.steps import STEPS
 
+pytestmark = pytest.mark.long
+
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');

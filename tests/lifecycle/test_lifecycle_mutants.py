@@ -9,6 +9,8 @@ import pytest
 from tests.lifecycle.mutants import MUTANTS
 from tests.lifecycle.run import parse, run
 
+pytestmark = pytest.mark.long
+
 PATIENCE = 40
 """A mutant that stalls is reported sooner than usual."""
 

@@ -38,6 +38,8 @@ from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.partition import partition_of_tag
 from tests.support.nodes import settings_in
 
+pytestmark = pytest.mark.long
+
 TURN_S_MAX = 0.25
 """A node may be silent for twice this long (the suspicion timeout) before failover."""
 
@@ -121,7 +123,6 @@ async def settings(tmp_path: Path) -> AsyncIterator[Settings]:
         for _ in range(20):
             await client.append("small{t}", [NewEvent("T", b"1") for _ in range(500)])
     yield found
-    gc.unfreeze()
     await node.stop()
 
 

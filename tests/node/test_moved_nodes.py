@@ -17,6 +17,8 @@ from allsource.cluster.membership.addresses import Endpoint
 from tests.node.members import until
 from tests.support.nodes import apply, running
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def _quiet():

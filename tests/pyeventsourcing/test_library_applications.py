@@ -6,6 +6,7 @@ import os
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from eventsourcing.persistence import StoredEvent, Tracking, TrackingRecorder
 from eventsourcing.projection import BaseProjectionRunner
 from eventsourcing.tests import application, persistence, projection
@@ -19,6 +20,8 @@ from allsource.eventsourcing import (
     AllsourceTrackingRecorder,
 )
 from tests.pyeventsourcing import stores
+
+pytestmark = pytest.mark.long
 
 
 class MyApplicationRecorder(AllsourceApplicationRecorder): ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from eventsourcing.tests import persistence as library
 
 from allsource.eventsourcing import (
@@ -14,6 +15,8 @@ from allsource.eventsourcing import (
 )
 from allsource.eventsourcing.sharing import Lease
 from tests.pyeventsourcing import stores
+
+pytestmark = pytest.mark.long
 
 
 class Aggregate:

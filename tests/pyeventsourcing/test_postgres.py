@@ -12,6 +12,8 @@ from allsource.eventsourcing.sharing import Lease
 from tests.pyeventsourcing.events import stored, tracking
 from tests.storage.conftest import postgres_own_schemas, postgres_schemas, postgres_server, postgres_url
 
+pytestmark = pytest.mark.postgres
+
 __all__ = ("postgres_own_schemas", "postgres_schemas", "postgres_server", "postgres_url")  # fixtures
 
 

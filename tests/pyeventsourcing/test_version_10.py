@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.tooling
+
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 NEXT = ROOT / ".venv" / "eventsourcing-10"

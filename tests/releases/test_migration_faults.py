@@ -26,6 +26,8 @@ from allsource.storage.rocksdb.database import Database
 from tests.releases.builds import FORMAT_1
 from tests.releases.stores import CLUSTERS, SETTINGS, Recorded, check_log, contents, open_node, unpack
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def directory(tmp_path):

@@ -270,7 +270,7 @@ def test_json_values_that_would_lose_something_are_still_refused(value):
 
 
 @pytest.mark.parametrize("stream", ["$snapshot-1", "$audit"])
-@pytest.mark.parametrize("backend", ["memory", "postgres"])
+@pytest.mark.parametrize("backend", ["memory", pytest.param("postgres", marks=pytest.mark.postgres)])
 async def test_an_embedded_repository_creates_a_stream_with_a_reserved_name(backend, stream, request):
     url = "memory://"
     if backend == "postgres":

@@ -226,6 +226,7 @@ def restore_config(directory):
     return write_config(directory, ["x"], **{**SETTINGS, "cluster_name": "restored"})
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("size", CLUSTERS)
 async def test_a_killed_format_1_cluster_starts_on_this_version(size, tmp_path):
     name = f"cluster-{size}"

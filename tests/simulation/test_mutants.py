@@ -12,6 +12,8 @@ from tests.simulation.draw import THEMES
 from tests.simulation.mutants import MUTANTS
 from tests.simulation.run import describe_failure, first_failure, plan_of, run_many, run_plan, shrink
 
+pytestmark = pytest.mark.long
+
 SEEDS_MAX = 200
 FIRST = {
     "deletion-no-window": 8,

@@ -17,10 +17,19 @@ from tests.simulation.draw import draw_plan
 from tests.simulation.run import describe_failure, run_many, run_seed
 from tests.simulation.simulation import Simulation
 
-SEEDS_PER_TEST = 50
+SEEDS_PER_TEST = 15
 
 
-@pytest.mark.parametrize("start", range(0, 300, SEEDS_PER_TEST))
+@pytest.mark.parametrize(
+    "start",
+    [
+        0,
+        *(
+            pytest.param(start, marks=pytest.mark.long)
+            for start in range(SEEDS_PER_TEST, 300, SEEDS_PER_TEST)
+        ),
+    ],
+)
 def test_schedules_hold(start: int) -> None:
     failures = [o for o in run_many(range(start, start + SEEDS_PER_TEST)) if o.failed]
     assert not failures, "\n".join(describe_failure(outcome) for outcome in failures)
@@ -33,6 +42,7 @@ def test_many_schedules_hold(start: int) -> None:
     assert not failures, "\n".join(describe_failure(outcome) for outcome in failures)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("theme", ["absences", "deletion"])
 def test_schedules_with_deletion_send_clip_and_truncate_for_gaps(theme: str) -> None:
     wanted = {
@@ -45,7 +55,7 @@ def test_schedules_with_deletion_send_clip_and_truncate_for_gaps(theme: str) -> 
     if theme == "deletion":
         wanted.add("gaps on new replicas")
     counts: Counter[str] = Counter()
-    for outcome in run_many(range(SEEDS_PER_TEST), theme=theme):
+    for outcome in run_many(range(50), theme=theme):
         assert not outcome.failed, describe_failure(outcome, theme=theme)
         counts += outcome.counts
         if wanted <= set(counts):
@@ -83,6 +93,7 @@ def _trace(seed: int) -> list[str]:
     return [*lines, str(simulation.world.fingerprint())]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("options", [(), ("--theme", "consumed"), ("--theme", "absences")])
 def test_a_schedule_does_not_depend_on_how_python_hashes(options: tuple[str, ...]) -> None:
     """Strings hash differently in every process, so this detects code that iterates over a set."""

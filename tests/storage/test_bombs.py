@@ -35,6 +35,8 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import NewEvent
 from tests.memory import at_most
 
+pytestmark = pytest.mark.long
+
 MIB = 1 << 20
 ONE = msgpack.packb([bytes(16), "t", b"", b"", 0])
 

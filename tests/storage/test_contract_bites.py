@@ -31,6 +31,8 @@ from tests.storage.repository_contract import Clock, RandomRepository
 from tests.structs import replace
 from tests.support.backends import MemoryBackend, MemoryRepositoryBackend
 
+pytestmark = pytest.mark.long
+
 SEEDS = range(6)
 
 

@@ -18,6 +18,8 @@ import pytest
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.support.rocksdb import open_rocks
 
+pytestmark = pytest.mark.process
+
 WRITER = """
 import sys
 from pathlib import Path

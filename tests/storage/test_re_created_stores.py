@@ -13,7 +13,7 @@ from allsource.storage.postgres.driver import connect, quoted
 from allsource.storage.repository import open_repository
 
 
-@pytest.fixture(params=["memory", "rocksdb", "postgres"])
+@pytest.fixture(params=["memory", "rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)])
 def address(request, tmp_path):
     local = {"memory": "memory://", "rocksdb": f"rocksdb://{tmp_path}/store"}
     return local.get(request.param) or request.getfixturevalue("postgres_url")

@@ -59,7 +59,7 @@ def server():
         yield server
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)])
 async def view(request):
     if request.param == "sqlite":
         db = sqlite3.connect(":memory:")

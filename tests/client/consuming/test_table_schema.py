@@ -18,6 +18,8 @@ from allsource.client import HandlerFailed, PostgresTable, SqliteTable
 from allsource.storage.model.errors import StorageFault
 from tests.storage.postgres_server import PostgresServer
 
+pytestmark = pytest.mark.postgres
+
 WITHOUT_LINEAGE = """
     CREATE TABLE allsource_marks (name text, partition integer, position bigint, generation bigint,
                                   PRIMARY KEY (name, partition))

@@ -69,7 +69,7 @@ def server() -> Iterator[PostgresServer]:
         yield server
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.postgres)])
 async def kept(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Sqlite | Postgres]:
     if request.param == "sqlite":
         sqlite = Sqlite(tmp_path / "totals.db")
@@ -103,6 +103,7 @@ async def test_a_position_only_advances_and_only_for_the_newest_claim(kept: Sqli
     assert await table.claim("totals", 4, 1) is None
 
 
+@pytest.mark.postgres
 async def test_a_table_does_not_advance_outside_a_transaction(server: PostgresServer) -> None:
     """Otherwise the effects could be stored without the position, or twice."""
     db = sqlite3.connect(":memory:", isolation_level=None)
@@ -122,6 +123,7 @@ async def test_a_table_does_not_advance_outside_a_transaction(server: PostgresSe
             await PostgresTable(pool).advance(connection, at(1, 1))
 
 
+@pytest.mark.postgres
 async def test_effects_in_postgres_are_applied_exactly_once(server: PostgresServer) -> None:
     """Handlers fail after their transaction commits, so every event is redelivered."""
     with MemoryNode(partitions=4) as node:

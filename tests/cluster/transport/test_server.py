@@ -419,6 +419,7 @@ async def test_a_clients_requests_in_flight_are_limited(handler: Recorder) -> No
     await server.close()
 
 
+@pytest.mark.long
 async def test_a_client_that_does_not_read_is_not_read_either(handler: Recorder) -> None:
     """Its pages are rejected while its output buffer is too large. It gets its responses once it reads."""
     page = PartitionPage(0, 1, 2, True, (RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
@@ -576,6 +577,7 @@ async def test_queueing_time_counts_against_a_requests_timeout(handler: Recorder
     await server.close()
 
 
+@pytest.mark.long
 async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> None:
     """The clients with the largest buffers are dropped, and those that read are still served."""
     page = PartitionPage(0, 1, 2, True, (RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))

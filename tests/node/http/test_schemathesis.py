@@ -33,6 +33,8 @@ from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from tests.support import cluster_routes as members
 from tests.support.nodes import Nodes, settings_in
 
+pytestmark = pytest.mark.long
+
 SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 
 UNTOLD = re.compile(

@@ -32,6 +32,8 @@ from allsource.storage.open import open_storage
 from allsource.storage.repository import open_repository
 from tests.support.postgres import open_postgres
 
+pytestmark = pytest.mark.process
+
 STREAMS = ("a{kill}", "b{kill}", "c")
 
 APPENDER = """

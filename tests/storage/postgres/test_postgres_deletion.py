@@ -36,6 +36,8 @@ from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_l
 from tests.support.postgres import InFlight, files_with, marked, open_postgres, sql, wait_for
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.postgres
+
 FORMAT = "SELECT (log_format, (SELECT max(version) FROM allsource_migrations)) FROM store"
 RELEASED, DELETED = (2, 5), (3, 6)
 """The results of `FORMAT`. Release 103af6a refuses a schema in which either number is higher."""

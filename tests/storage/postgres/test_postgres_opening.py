@@ -15,6 +15,8 @@ from allsource.storage.postgres import migrate
 from allsource.storage.postgres.driver import connect, parse_target
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 
+pytestmark = pytest.mark.postgres
+
 REVISED = f"SELECT count(*) FROM allsource_migrations WHERE version = {-migrate.REVISION}"
 
 

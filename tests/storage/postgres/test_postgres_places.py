@@ -19,6 +19,8 @@ from allsource.storage.postgres.storage import PostgresStorage
 from tests.storage.logs import LogModel
 from tests.support.postgres import InFlight, drop, open_postgres, sql
 
+pytestmark = pytest.mark.postgres
+
 P = 2
 TAGS = ("t", "u")
 STREAMS = ("a{t}", "b{t}", "c{u}", "plain", "${t}own")

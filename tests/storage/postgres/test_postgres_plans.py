@@ -23,6 +23,8 @@ from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 
+pytestmark = pytest.mark.postgres
+
 Operations = dict[str, Callable[[], Awaitable[Any]]]
 
 ROWS = 12_000

@@ -43,6 +43,8 @@ from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.postgres
+
 BUSY_S = 0.5
 """A timeout that a test means to exceed. The other statements take much less, even on a busy machine."""
 

@@ -37,6 +37,8 @@ from allsource.storage.postgres.migrate import (
     schema_version,
 )
 
+pytestmark = pytest.mark.postgres
+
 OURS = SchemaOwner(REPOSITORY, 32)
 PREPARE = """
 import asyncio, sys

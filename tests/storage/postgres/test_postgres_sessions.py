@@ -33,6 +33,8 @@ from tests.storage.postgres_server import DEADLINE_S, PostgresServer
 from tests.storage.repository_contract import new
 from tests.support.postgres import drop, open_postgres, sql, wait_for
 
+pytestmark = pytest.mark.postgres
+
 END_SESSIONS = """SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity
     WHERE application_name = 'allsource' AND pid <> pg_backend_pid()"""
 

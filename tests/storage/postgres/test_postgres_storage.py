@@ -40,6 +40,8 @@ from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.scavenge_contract import ScavengeContract
 from tests.support.postgres import InFlight, PostgresBackend, drop, open_postgres, sql, wait_for
 
+pytestmark = pytest.mark.postgres
+
 
 @pytest.fixture(autouse=True)
 def short_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,6 +23,8 @@ from tests.foreign import foreign_event
 from tests.storage.logs import new_append
 from tests.support.postgres import open_postgres, sql, wait_for
 
+pytestmark = pytest.mark.postgres
+
 
 def tenant(value: bytes) -> bytes:
     return b'{"tenant_id":%b}' % value

@@ -8,7 +8,7 @@ from allsource.storage.repository import open_repository
 from allsource.storage.subscriptions.outputs import batch_handler
 
 
-@pytest.fixture(params=["memory", "rocksdb", "postgres"])
+@pytest.fixture(params=["memory", "rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)])
 def address(request, tmp_path):
     if request.param == "postgres":
         return request.getfixturevalue("postgres_url")

@@ -1,0 +1,58 @@
+"""The selection of the quick tier, tested on a small tree of tests."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import tiers
+
+pytestmark = pytest.mark.process
+
+IMPORTED = "\nopen('imported', 'a').write(__name__ + ' ')\n"
+TREE = {
+    "tests/test_mixed.py": """
+@pytest.fixture
+def postgres_server(): ...
+@pytest.fixture
+def url(postgres_server): ...
+def test_plain(): ...
+def test_with_a_server(url): ...
+@pytest.mark.long
+def test_long(): ...
+""",
+    "tests/test_marked.py": "pytestmark = pytest.mark.tooling\ndef test_tool(): ...",
+    "integration/test_cluster.py": "@pytest.mark.smoke\ndef test_smoke(): ...\ndef test_cluster(): ...",
+    "integration/test_other.py": "def test_other(): ...",
+    "integration/console/conftest.py": "",
+    "integration/console/test_page.py": "def test_page(): ...",
+}
+
+
+def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
+    """The names of the selected tests, and of the imported modules."""
+    for name, source in TREE.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"import pytest\n{source}{IMPORTED}")
+    shutil.copy(tiers.__file__, root / "tests")
+    command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *options]
+    lines = subprocess.check_output(command, cwd=root, text=True).splitlines()
+    selected = {line.partition("::")[2] for line in lines if "::" in line}
+    return selected, set((root / "imported").read_text().split())
+
+
+def test_the_quick_tier_imports_only_modules_that_have_quick_tests(tmp_path: Path) -> None:
+    assert collect(tmp_path, "--quick") == ({"test_plain", "test_smoke"}, {"test_mixed", "test_cluster"})
+
+
+def test_every_test_is_selected_by_default(tmp_path: Path) -> None:
+    selected, _ = collect(tmp_path)
+    assert len(selected) == "".join(TREE.values()).count("def test_")
+
+
+def test_a_folder_marks_its_tests(tmp_path: Path) -> None:
+    assert collect(tmp_path, "-m", "tooling")[0] == {"test_tool", "test_page"}
