@@ -207,7 +207,7 @@ def build_node(
     def remember(newest: ClusterMap) -> None:
         bootstrap.adopt(newest)
         links.set_members(bootstrap.addresses)
-        server.look_again(bootstrap.refusal_of)
+        server.recheck_peers(bootstrap.refusal_of)
 
     def on_admitted(by_map: ClusterMap) -> None:
         incarnation_check.on_admitted(by_map)
@@ -248,16 +248,16 @@ def build_node(
 
     def refuse(peer: str, error: ProtocolError) -> None:
         """Close the connections with a peer, so that it must pass a handshake again."""
-        server.look_again(lambda node, replica_id: error if node == peer else None)
+        server.recheck_peers(lambda node, replica_id: error if node == peer else None)
         links.set_members({node: at for node, at in bootstrap.addresses.items() if node != peer})
         links.set_members(bootstrap.addresses)
 
-    def look(pages: Pages, commit: int) -> None:
-        origins.look(pages, commit)
-        formats.look(refuse)
+    def poll(pages: Pages, commit: int) -> None:
+        origins.poll(pages, commit)
+        formats.poll(refuse)
 
     map_store = MapStore(
-        lambda: bootstrap.map, remember=remember, left=left, look=look, locate=address_book.locate
+        lambda: bootstrap.map, remember=remember, left=left, poll=poll, locate=address_book.locate
     )
     joining = Joining(
         [
@@ -346,7 +346,7 @@ def build_node(
     )
     links.arriving_bytes = server.arriving_bytes
     if users is not None:
-        users.on_change.append(lambda before, after: shares.look_again())
+        users.on_change.append(lambda before, after: shares.reload_limits())
         users.on_change.append(lambda before, after: end_revoked(server.connections, before, after))
     http = HttpServer(
         _http_app(

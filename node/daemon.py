@@ -160,7 +160,7 @@ async def _run(
     except AllsourceError as error:
         return _refuse(node_id, error.message, EXIT_UNAVAILABLE)
     if node.parts.users is not None or node.parts.certificates is not None:
-        signals.on_hangup(node.look_again)
+        signals.on_hangup(node.reload)
     _tune_memory()
     await signals.stop.wait()
     log.info("stopping")
@@ -202,7 +202,7 @@ class Node:
         await self.parts.trail.flush(timeout_s / 4)
         await self.parts.participation.now.leave(timeout_s * 3 / 4)
 
-    def look_again(self) -> None:
+    def reload(self) -> None:
         """Reload the users file and the certificates, if they have changed."""
         if self.parts.users is not None:
             self.parts.users.reload_now()
@@ -423,9 +423,9 @@ class _Signals:
             # not cut the shutdown short.
             loop.add_signal_handler(signal.SIGHUP, self.stop.set)
 
-    def on_hangup(self, look_again: Callable[[], None]) -> None:
-        """Call `look_again` on each SIGHUP, instead of stopping."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, look_again)
+    def on_hangup(self, reload: Callable[[], None]) -> None:
+        """Call `reload` on each SIGHUP, instead of stopping."""
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
 
     def _arrived(self) -> None:
         (self.force_stop if self.stop.is_set() else self.stop).set()

@@ -33,7 +33,7 @@ QUIET = 10
 """A loop that is busy for less than 1/QUIET of the time delays no one."""
 SAMPLE_US = 10_000
 """The CPU time over which the cost of a request is averaged."""
-LOOK_EVERY = 16
+CHECK_EVERY = 16
 """Responses between two readings of the clock."""
 PAUSE_US = 100_000
 """After a pause of this length, earlier measurements are discarded."""
@@ -95,7 +95,7 @@ class FairShares:
             share = self._forwarded[user] = UserWindow(self, user)
         return share
 
-    def look_again(self) -> None:
+    def reload_limits(self) -> None:
         """Reload the users' limits."""
         for user, share in list(self._by_user.items()):
             share.limit = self._limit_within(user)
@@ -132,16 +132,16 @@ class FairShares:
     def _begin(self) -> None:
         """Start a new measurement."""
         self._began_us, self._began_worked_us = self._now_us(), self._worked_us()
-        self._answered, self._look_at = 0, LOOK_EVERY
+        self._answered, self._check_at = 0, CHECK_EVERY
 
     def answered(self, count: int) -> None:
         """Count responses to any user, and resize the window once their cost can be measured."""
         self._answered += count
-        if self._answered < self._look_at:
+        if self._answered < self._check_at:
             return
         worked_us = self._worked_us() - self._began_worked_us
         if worked_us < SAMPLE_US:  # responses come in bursts, after their work
-            self._look_at = self._answered + LOOK_EVERY
+            self._check_at = self._answered + CHECK_EVERY
             return
         took_us = max(worked_us, self._now_us() - self._began_us)
         # The more time the loop spends waiting, the less the requests in flight delay others.

@@ -42,26 +42,26 @@ class Connection(Protocol):
 
 
 class PeerInbox:
-    """The data from one peer connection that has not been processed yet. `turns` is the connection's own
-    budget, so that neither clients nor other peers can delay its consensus messages."""
+    """The data from one peer connection that has not been processed yet. `scheduler` is the connection's
+    own budget, so that neither clients nor other peers can delay its consensus messages."""
 
-    __slots__ = ("_connection", "_events", "_turns", "_waiting")
+    __slots__ = ("_connection", "_events", "_scheduler", "_waiting")
 
-    def __init__(self, connection: Connection, turns: TimeSlices) -> None:
+    def __init__(self, connection: Connection, scheduler: TimeSlices) -> None:
         self._connection = connection
-        self._turns = turns
+        self._scheduler = scheduler
         self._waiting: deque[bytes] = deque()
         self._events: Iterator[ServerEvent] | None = None
         """The remaining events of the data being processed."""
 
     def is_needed_for(self, data: bytes) -> bool:
         """False if the data may bypass the inbox: it is short, and nothing is queued ahead of it."""
-        return self._turns.is_open or len(data) > SHORT_BYTES
+        return self._scheduler.is_open or len(data) > SHORT_BYTES
 
     def take(self, data: bytes) -> None:
         """Queue received data, and process as much as the time slice allows."""
         self._waiting.append(data)
-        self._turns.add(self)
+        self._scheduler.add(self)
         if self._waiting or self._events is not None:
             self._connection.read(False)
 

@@ -91,12 +91,12 @@ class RequestInbox:
     def __init__(
         self,
         connection: Connection,
-        turns: TimeSlices,
+        scheduler: TimeSlices,
         in_flight_max: int | None,
         share: UserWindow | None = None,
     ) -> None:
         self._connection = connection
-        self._turns = turns
+        self._scheduler = scheduler
         self.in_flight_max = in_flight_max
         self.share = share
         self.user = ""
@@ -132,7 +132,7 @@ class RequestInbox:
 
     def take_frames(self, payloads: list[Payload]) -> None:
         """A client's frames have arrived."""
-        now = self._turns.now_us()
+        now = self._scheduler.now_us()
         for payload in payloads:
             self._frames.append(_Frame(now, len(payload), payload, []))
             self.held_bytes += len(payload)
@@ -142,7 +142,7 @@ class RequestInbox:
 
     def take_requests(self, items: list[RequestItem], size: int = 0) -> None:
         """Decoded requests have arrived. They count as `size` bytes."""
-        self._frames.append(_Frame(self._turns.now_us(), size, None, items))
+        self._frames.append(_Frame(self._scheduler.now_us(), size, None, items))
         self._waiting += len(items)
         self.held_bytes += size
         self.go_on()
@@ -206,7 +206,7 @@ class RequestInbox:
     def go_on(self) -> None:
         """Dispatch what is queued, when there is a time slice (`fair_share.Waiter`)."""
         if self._frames:
-            self._turns.add(self, self.share.user if self.share is not None else "")
+            self._scheduler.add(self, self.share.user if self.share is not None else "")
 
     def step(self) -> bool:
         """Dispatch one batch, decoding its frame first if necessary (`time_slices.Worker`)."""
@@ -218,7 +218,7 @@ class RequestInbox:
         frame = frames[0]
         if not self._decode(frame):
             return False
-        items, first, now = frame.items, frame.next, self._turns.time_us
+        items, first, now = frame.items, frame.next, self._scheduler.time_us
         end = first
         waited_ms = max(0, now - frame.arrived_us) // 1000
         if first < len(items):

@@ -43,17 +43,19 @@ def replica_sets(members: Sequence[str], partition_count: int, replication_facto
     if not members:
         return ((),) * partition_count
     size = min(replication_factor, len(members))
-    turns, left = divmod(partition_count, len(members))
-    full = [_shifted(members, i, turn)[:size] for turn in range(turns) for i in range(len(members))]
-    last = [_shifted(members, i, turns)[:size] for i in range(left)]
+    rounds, left = divmod(partition_count, len(members))
+    full = [
+        _shifted(members, i, rotation)[:size] for rotation in range(rounds) for i in range(len(members))
+    ]
+    last = [_shifted(members, i, rounds)[:size] for i in range(left)]
     _even_round(members, last)
     return tuple(tuple(group) for group in full + last)
 
 
-def _shifted(members: Sequence[str], leader: int, turn: int) -> list[str]:
-    """`members[leader]`, and the others in the order in which they follow it in round `turn`."""
+def _shifted(members: Sequence[str], leader: int, rotation: int) -> list[str]:
+    """`members[leader]`, and the others in the order in which they follow it in round `rotation`."""
     n = len(members)
-    return [members[leader], *(members[(leader + 1 + (turn + j) % (n - 1)) % n] for j in range(n - 1))]
+    return [members[leader], *(members[(leader + 1 + (rotation + j) % (n - 1)) % n] for j in range(n - 1))]
 
 
 def _even_round(members: Sequence[str], round_: list[list[str]]) -> None:

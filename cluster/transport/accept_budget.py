@@ -21,19 +21,19 @@ class AcceptBudget:
 
     def __init__(self, most: int, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._turns = TimeSlices(loop.call_soon, int, most)
+        self._scheduler = TimeSlices(loop.call_soon, int, most)
 
     def take(self, cost: int) -> bool:
         """Spend `cost` now, if budget is left and nothing is queued. The last call may overdraw the
         budget."""
-        if has_time := self._turns.has_time():
-            self._turns.charge(cost)
+        if has_time := self._scheduler.has_time():
+            self._scheduler.charge(cost)
         return has_time
 
     def call(self, cost: int, run: Callable[[], object]) -> None:
         """Call `run` now, or queue it for a later iteration. If `run` returns False, it had
         nothing left to do and costs nothing."""
-        self._turns.add(_Job(self._turns, cost, run))
+        self._scheduler.add(_Job(self._scheduler, cost, run))
 
     def turn(self, cost: int) -> asyncio.Future[None]:
         """A future that completes when work of this cost may start. Completing or cancelling it earlier
@@ -53,10 +53,10 @@ class AcceptBudget:
 class _Job:
     """One call and its cost (`time_slices.Worker`)."""
 
-    def __init__(self, turns: TimeSlices, cost: int, run: Callable[[], object]) -> None:
-        self._turns, self._cost, self._run = turns, cost, run
+    def __init__(self, scheduler: TimeSlices, cost: int, run: Callable[[], object]) -> None:
+        self._scheduler, self._cost, self._run = scheduler, cost, run
 
     def step(self) -> bool:
         if self._run() is not False:
-            self._turns.charge(self._cost)
+            self._scheduler.charge(self._cost)
         return False

@@ -134,7 +134,7 @@ class Listener:
         self._encryption = encryption
         self._loop = asyncio.get_running_loop()
         self._handshakes = AcceptBudget(HANDSHAKES_PER_ITERATION, self._loop)
-        self._turns = IterationBudgets(self._handshakes, AcceptBudget(PIECES_PER_ITERATION, self._loop))
+        self._budgets = IterationBudgets(self._handshakes, AcceptBudget(PIECES_PER_ITERATION, self._loop))
         self._sockets: list[socket.socket] = []
         self._pending: set[PendingHandshake] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -227,7 +227,7 @@ class Listener:
             if context is None:
                 await self._loop.connect_accepted_socket(make, accepted)
             else:
-                await encrypt(accepted, make, context, self._turns, HANDSHAKE_TIMEOUT_S)
+                await encrypt(accepted, make, context, self._budgets, HANDSHAKE_TIMEOUT_S)
         except OSError:  # already disconnected, or its handshake failed
             accepted.close()
             self._acceptor.release_slot()

@@ -157,7 +157,7 @@ class Server:
     async def start(self) -> None:
         """Start listening. Raises `CannotListen` with advice."""
         loop = asyncio.get_running_loop()
-        self.turns = TimeSlices(loop.call_soon, self._now_us, SLICE_US, self.shares.compete)
+        self.scheduler = TimeSlices(loop.call_soon, self._now_us, SLICE_US, self.shares.compete)
 
         def accept() -> ServerConnection:
             return ServerConnection(self, loop, ServerSession(self.acceptor, os.urandom(32)))
@@ -258,7 +258,7 @@ class Server:
                 del self._peers[key]  # do not report it as lost: the peer is up
                 other.fail(ProtocolError("superseded", f"node {hello.node_id} has started again"))
 
-    def look_again(self, refusal_of: Callable[[str, str], ProtocolError | None]) -> None:
+    def recheck_peers(self, refusal_of: Callable[[str, str], ProtocolError | None]) -> None:
         """The members have changed: disconnect the peers that are no longer members, with the reason.
         `refusal_of` takes a node id and the id of its data directory."""
         for connection in list(self._peers.values()):

@@ -75,7 +75,7 @@ class Host(Protocol):
 
     handler: Handler
     acceptor: AcceptorConfig
-    turns: TimeSlices
+    scheduler: TimeSlices
     shares: FairShares
     memory: MemoryAccount
     outgoing_bytes_max: int
@@ -110,7 +110,7 @@ class ServerConnection(Connection[ServerEvent]):
         self._handler = server.handler
         self._peer_inbox: PeerInbox | None = None
         self.decode = session.receive
-        self.caller = RequestInbox(self, server.turns, server.acceptor.limits.inflight_requests_max)
+        self.caller = RequestInbox(self, server.scheduler, server.acceptor.limits.inflight_requests_max)
         self._reading = True
         self._waits_for_drain = False
         self._drain_timer: asyncio.TimerHandle | None = None
@@ -275,7 +275,7 @@ class ServerConnection(Connection[ServerEvent]):
     def _principal(self, user: str) -> RequestInbox:
         if (principal := self._principals.get(user)) is None:
             share = self._server.shares.of_forwarded(user)
-            principal = self._principals[user] = RequestInbox(self, self._server.turns, None, share)
+            principal = self._principals[user] = RequestInbox(self, self._server.scheduler, None, share)
         return principal
 
     def hand_over(self, caller: RequestInbox, batch: Batch, waited_ms: int) -> None:
@@ -349,8 +349,8 @@ class ServerConnection(Connection[ServerEvent]):
         if self._is_peer:
             self._peer = hello.node_id
             self.caller.in_flight_max = None
-            turns = TimeSlices(self._loop.call_soon, self._server.turns.now_us, SLICE_US)
-            self._peer_inbox = PeerInbox(self, turns)
+            scheduler = TimeSlices(self._loop.call_soon, self._server.scheduler.now_us, SLICE_US)
+            self._peer_inbox = PeerInbox(self, scheduler)
         else:
             assert self._transport is not None
             set_options(self._transport.get_extra_info("socket"), int(STALLED_S * 1000))

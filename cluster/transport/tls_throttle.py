@@ -78,8 +78,8 @@ class TlsThrottle(asyncio.BufferedProtocol):
     """Throttles the input to TLS. It replaces the TLS protocol on the socket's transport, and forwards to
     it."""
 
-    def __init__(self, turns: IterationBudgets) -> None:
-        self._turns = turns
+    def __init__(self, budgets: IterationBudgets) -> None:
+        self._budgets = budgets
         self._records = Records()
         self._transport: asyncio.Transport
         self._tls: asyncio.BufferedProtocol | None = None
@@ -167,7 +167,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
             return
         self._waits = True
         is_ordinary = not self._is_through and self._passed < ORDINARY_BYTES
-        (self._turns.handshakes if is_ordinary else self._turns.pieces).call(1, self._pass_on)
+        (self._budgets.handshakes if is_ordinary else self._budgets.pieces).call(1, self._pass_on)
 
     def _pass_on(self) -> None:
         """Pass TLS the next piece, unless its reader is paused. TLS pauses and resumes the transport
@@ -239,12 +239,12 @@ async def encrypt(
     accepted: socket.socket,
     make: Callable[[], asyncio.Protocol],
     context: ssl.SSLContext,
-    turns: IterationBudgets,
+    budgets: IterationBudgets,
     timeout_s: float,
 ) -> None:
     """Start TLS on an accepted connection, with the protocol that `make` creates. Raises `OSError` if the
     handshake fails or exceeds `timeout_s`; the caller must then close the socket."""
-    loop, throttle, buffering = asyncio.get_running_loop(), TlsThrottle(turns), _BufferingProtocol()
+    loop, throttle, buffering = asyncio.get_running_loop(), TlsThrottle(budgets), _BufferingProtocol()
     plain, _ = await loop.connect_accepted_socket(lambda: throttle, accepted)
     loop.call_soon(throttle.step_between)  # runs before TLS is given the transport
     transport = await loop.start_tls(

@@ -16,7 +16,7 @@ STARTUP_TIMEOUTS = 4
 
 
 class FailoverWatch:
-    """Records changes in `timeline`. Call `look` after anything that may have changed the registry or the
+    """Records changes in `timeline`. Call `poll` after anything that may have changed the registry or the
     detector, and at least once per heartbeat interval."""
 
     def __init__(
@@ -55,7 +55,7 @@ class FailoverWatch:
         if peer in self._heard_at:
             self._lost_at.setdefault(peer, now)
 
-    def look(self, now: int) -> list[str]:
+    def poll(self, now: int) -> list[str]:
         """Record what has changed since the last call. Returns the nodes that are no longer members."""
         timeline, registry = self.timeline, self._registry
         if (

@@ -95,22 +95,22 @@ class ActivityRecorder:
             self._failovers.heard(peer, now)
             self._lag.heard(peer, beat.groups, now)
             self._traffic.add(peer, beat.sample)
-        self.look()
+        self.poll()
 
     def sent(self) -> None:
         """This node has sent its heartbeats."""
         self._lag.heard(self._node_id, self._replica.sent_groups, self._steady_us())
-        self.look()
+        self.poll()
 
     def lost(self, peer: str) -> None:
         """A connection with a peer broke."""
         self._failovers.lost(peer, self._steady_us())
-        self.look()
+        self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Record the changes of leaders and node states since the last call."""
         try:
-            for node in self._failovers.look(self._steady_us()):
+            for node in self._failovers.poll(self._steady_us()):
                 self._traffic.forget(node)
                 self._lag.forget(node)
         except Exception:
@@ -118,7 +118,7 @@ class ActivityRecorder:
 
     def tick(self) -> None:
         """Take a sample or close a row if that is due. Call this once per heartbeat interval."""
-        self.look()
+        self.poll()
         now = self._steady_us()
         interval, elapsed_us = divmod(self._median_us(now), self._interval_us)
         if interval != self._interval:
@@ -158,7 +158,7 @@ class ActivityRecorder:
     def report(self, after: str = "", *, redacted: bool = False) -> ClusterActivity:
         """What is new since the response with the cursor `after`, or the whole history if this node cannot
         continue from that cursor. `redacted` leaves out the samples and the lag."""
-        self.look()
+        self.poll()
         now, timeline = self._steady_us(), self._failovers.timeline
         self._follow_wall_clock(now)
         seen = self._seen(after)

@@ -100,7 +100,7 @@ class MemberFormats:
         with ending_on_failure(self._log), suppress(DiskFull):
             self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
 
-    def look(self, disconnect: Callable[[str, ProtocolError], None]) -> None:
+    def poll(self, disconnect: Callable[[str, ProtocolError], None]) -> None:
         """When the store gets its first deletion, disconnect the peers that have been downgraded since the
         leader allowed it. Call this regularly."""
         if self._had_deletions or not self._store.has_deletions:

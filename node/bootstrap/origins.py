@@ -230,7 +230,7 @@ class Origins:
 
     # -- the founding id
 
-    def look(self, pages: LogReader, commit: int) -> None:
+    def poll(self, pages: LogReader, commit: int) -> None:
         """Called regularly while this node is a member; `commit` is that of the cluster map's partition.
 
         A node that is not a founder usually learns the founding id from a peer. In a cluster from 0.2
@@ -248,7 +248,7 @@ class Origins:
 
     def _learn(self, found: str) -> None:
         if found and not self._bootstrap.founding_id:
-            # If the disk is full, the next handshake or `look` tries again.
+            # If the disk is full, the next handshake or `poll` tries again.
             with ending_on_failure(self._log), suppress(DiskFull):
                 self._bootstrap.learn_founding_id(found)
 

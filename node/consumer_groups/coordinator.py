@@ -47,13 +47,13 @@ class GroupMetrics(NamedTuple):
 
 
 class _Member:
-    __slots__ = ("behind", "heard", "leaves", "told")
+    __slots__ = ("assigned", "behind", "heard", "leaves")
 
     def __init__(self) -> None:
         self.behind = 0
         self.heard = 0
         self.leaves = False
-        self.told: frozenset[int] = frozenset()
+        self.assigned: frozenset[int] = frozenset()
         """Its last assignment. It may hold these partitions, whatever it reported before."""
 
 
@@ -88,17 +88,17 @@ class GroupCoordinator:
         self._forget_silent(now)
         if leaves and not holds:
             self._remove(name)
-            return self.look(now)
+            return self.observe(now)
         member = self._members.get(name)
         if member is None:
             member = self._members[name] = _Member()
         member.heard, member.behind, member.leaves = now, behind, leaves
         if leaves:
-            member.told = frozenset()
+            member.assigned = frozenset()
         for partition in holds:  # including those that a former coordinator assigned
             self._holders.setdefault(partition, name)
         for partition in [p for p, holder in self._holders.items() if holder == name]:
-            if partition not in holds and partition not in member.told:
+            if partition not in holds and partition not in member.assigned:
                 del self._holders[partition]
         staying = [] if is_paused else [name for name, one in self._members.items() if not one.leaves]
         dealt = assign_partitions(staying, self._holders, self._partitions)
@@ -110,7 +110,7 @@ class GroupCoordinator:
             and (self._holders.get(partition) == name or (is_settled and partition not in self._holders))
         ]
         self._holders |= dict.fromkeys(share, name)
-        member.told = frozenset(share)
+        member.assigned = frozenset(share)
         return Assignment(tuple(share), self._all_holders())
 
     def has_room_for(self, name: str) -> bool:
@@ -131,7 +131,7 @@ class GroupCoordinator:
         living = [member for member in self._members.values() if not _is_silent(member, now)]
         return GroupMetrics(len(living), sum(member.behind for member in living))
 
-    def look(self, now: int) -> Assignment:
+    def observe(self, now: int) -> Assignment:
         """The current holders, for a caller that is not a member."""
         silent = {name for name, member in self._members.items() if _is_silent(member, now)}
         return Assignment((), tuple([held for held in self._all_holders() if held[1] not in silent]))

@@ -49,29 +49,31 @@ class GroupHost:
         self._partitions = partitions
         self._term_of = term_of
         self._now_us = now_us
-        self._kept: dict[str, _HostedGroup] = {}
+        self._groups: dict[str, _HostedGroup] = {}
         self._groups_of: Counter[str] = Counter()
         """The number of groups of each user."""
-        self._look_at = 0
+        self._prune_at = 0
         """When to check for silent groups next."""
 
     def beat(self, beat: GroupHeartbeat, partition: int, bound: int, user: str = "") -> MemberShare:
         """Handle a heartbeat from a member of `user`, as of log index `bound`. Raises `Overloaded`."""
         version, newest_type = self._newest(beat.group, partition, bound)
         term, now = self._term_of(partition), self._now_us()
-        if now >= self._look_at:
+        if now >= self._prune_at:
             self._forget_silent(now)
         is_paused = newest_type == PAUSED
-        kept = self._kept.get(beat.group)
+        hosted = self._groups.get(beat.group)
         if not beat.member:
-            holders = kept.group.look(now).holders if kept is not None and kept.term == term else ()
+            holders = (
+                hosted.group.observe(now).holders if hosted is not None and hosted.term == term else ()
+            )
             return MemberShare(beat.group, is_paused, version, (), holders)
-        if kept is None or kept.term != term:
+        if hosted is None or hosted.term != term:
             group = self._begin(
                 beat.group, term, GroupCoordinator(self._partitions, now, is_new=not version), user
             )
         else:
-            group = kept.group
+            group = hosted.group
         if not group.has_room_for(beat.member):
             raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, which is the limit")
         share = group.beat(
@@ -83,7 +85,7 @@ class GroupHost:
         """The metrics of the groups coordinated here that have members."""
         now = self._now_us()
         self._forget_silent(now)
-        found = {name: kept.group.figures(now) for name, kept in self._kept.items()}
+        found = {name: hosted.group.figures(now) for name, hosted in self._groups.items()}
         return {name: figures for name, figures in found.items() if figures.members}
 
     def _newest(self, name: str, partition: int, bound: int) -> tuple[int, str]:
@@ -97,33 +99,33 @@ class GroupHost:
 
     def _begin(self, name: str, term: int, group: GroupCoordinator, user: str) -> GroupCoordinator:
         """Start coordinating a group, replacing any state from an earlier term."""
-        before = self._kept.get(name)
+        before = self._groups.get(name)
         if before is None:
             self._make_room(user)
             self._groups_of[user] += 1
-        self._kept[name] = _HostedGroup(term, group, user if before is None else before.user)
+        self._groups[name] = _HostedGroup(term, group, user if before is None else before.user)
         return group
 
     def _make_room(self, user: str) -> None:
         """Evict another user's group if necessary. Raises `Overloaded` if this user cannot have another."""
-        if len(self._kept) < GROUPS_MAX:
+        if len(self._groups) < GROUPS_MAX:
             return
-        [(greediest, most)] = self._groups_of.most_common(1)
-        if self._groups_of[user] + 1 >= most:
+        [(greediest, largest)] = self._groups_of.most_common(1)
+        if self._groups_of[user] + 1 >= largest:
             raise Overloaded(f"this node coordinates {GROUPS_MAX} consumer groups, which is the limit")
-        self._forget(next(name for name in reversed(self._kept) if self._kept[name].user == greediest))
+        self._forget(next(name for name in reversed(self._groups) if self._groups[name].user == greediest))
 
     def _forget_silent(self, now: int) -> None:
         """Forget the groups whose members have all timed out. A group whose members have all left is small,
         and lets the next member start at once, so it is kept until the table is half full."""
-        is_crowded = len(self._kept) > GROUPS_MAX // 2
-        for name, (_, group, _) in list(self._kept.items()):
+        is_crowded = len(self._groups) > GROUPS_MAX // 2
+        for name, (_, group, _) in list(self._groups.items()):
             if group.is_silent(now) and (group.has_members or is_crowded):
                 self._forget(name)
-        self._look_at = now + SESSION_US
+        self._prune_at = now + SESSION_US
 
     def _forget(self, name: str) -> None:
-        user = self._kept.pop(name).user
+        user = self._groups.pop(name).user
         self._groups_of[user] -= 1
         if not self._groups_of[user]:
             del self._groups_of[user]

@@ -38,7 +38,7 @@ from allsource.storage.model.groups import (
 )
 from allsource.storage.model.partition import GROUPS, partition_of
 
-LOOK_S = 10.0
+REFRESH_S = 10.0
 """The shortest interval between two refreshes."""
 TIMEOUT_MS = 5_000
 MARKS_MAX = 2048
@@ -60,7 +60,7 @@ class GroupLags:
     def __init__(self, partitions: int, clock: Callable[[], float]) -> None:
         self._partitions = partitions
         self._clock = clock
-        self._look_at = clock()
+        self._refresh_at = clock()
         self._lags: dict[str, dict[int, int]] = {}
         """By group and partition."""
 
@@ -72,8 +72,8 @@ class GroupLags:
             for name, lags in self._lags.items()
             if partition_of(stream_of_group(name), self._partitions) in led
         }
-        if self._clock() >= self._look_at:
-            self._look_at = self._clock() + LOOK_S
+        if self._clock() >= self._refresh_at:
+            self._refresh_at = self._clock() + REFRESH_S
             ask = partial(submit, timeout_ms=TIMEOUT_MS, forwarded=False)
             for partition in led:
                 ask(

@@ -100,7 +100,7 @@ class Controller:
         self._loop = loop
         self._log = log
         self._step: asyncio.Task[None] | None = None
-        self._looked_at = loop.time()
+        self._polled_at = loop.time()
         self.eraser = Eraser(node_id, reconciler, groups, living, ask, self.change, read_bytes_per_s, log)
 
     @property
@@ -183,14 +183,14 @@ class Controller:
 
     # -- automatic steps
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start the next automatic step, if one is due. Must be called regularly."""
         now = self._loop.time()
-        if now - self._looked_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
+        if now - self._polled_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
             return
-        self._looked_at = now
+        self._polled_at = now
         present = self._reconciler.map
-        self.eraser.look()
+        self.eraser.poll()
         # The step is due for this version only, and a newer one may arrive before the task starts.
         if (due := self._due(present)) is not None:
             step = self._take(due, present.version)
@@ -223,7 +223,7 @@ class Controller:
         else:
             if changed.version > expected:
                 self._log.info("changed the cluster map", version=changed.version)
-                self._looked_at = 0.0  # the next step may already be due
+                self._polled_at = 0.0  # the next step may already be due
 
     def stop(self) -> None:
         """Stop the automatic steps and the eraser."""

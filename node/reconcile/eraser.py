@@ -59,7 +59,7 @@ class Eraser:
         self.reading: asyncio.Task[None] | None = None
         """The task that reads partitions, one after another."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Erase what may be erased, in one write, and start the reads that are due."""
         verdicts = {partition: self._verdict(partition) for partition in self._reconciler.unused()}
         self._reconciler.erase(

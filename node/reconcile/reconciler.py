@@ -26,7 +26,7 @@ from allsource.storage.reading.reader import LogReader
 
 NEWEST = ReadStream(CONTROL_STREAM, limit=1, forward=False)
 """The read that returns the newest version of the map."""
-LOOKS_BEHIND = 20
+POLLS_BEHIND = 20
 """The map is fetched from a peer that is ahead in this many consecutive checks: 2 s by default."""
 
 
@@ -102,7 +102,7 @@ class Reconciler:
         """The number of this node's replica of the partition, intact or not, or None if it has none."""
         return self._copies.kept.get(partition)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Finish what a crash or a full disk has interrupted. Must be called regularly."""
         if self._late_commit:
             self.committed(self._late_commit)
@@ -115,7 +115,7 @@ class Reconciler:
         may not know the control partition's current leader, and rejects its connections."""
         peer = self._ahead(self.map.version)
         self._checks_behind = self._checks_behind + 1 if peer is not None else 0
-        if peer is not None and self._checks_behind % LOOKS_BEHIND == 0:
+        if peer is not None and self._checks_behind % POLLS_BEHIND == 0:
             self._ask(peer, NEWEST._replace(local=True), self._on_map_read)
 
     def _on_map_read(self, answer: object) -> None:

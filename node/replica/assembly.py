@@ -30,7 +30,7 @@ from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.clock_watch import ClockWatch
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.member import ServingNode
-from allsource.node.replica.monitors import DiskWatch, PeerWatch, Rounds
+from allsource.node.replica.monitors import DiskWatch, PeerWatch, Poller
 from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
@@ -90,7 +90,7 @@ class MapStore(NamedTuple):
     """Stores a newer map, and applies it to the peer links."""
     left: Callable[[str], None]
     """Called with the reason when this node is no longer a member."""
-    look: Callable[[Pages, int], None] = lambda pages, commit: None
+    poll: Callable[[Pages, int], None] = lambda pages, commit: None
     """Called regularly, with the commit index of the cluster map's partition."""
     locate: Callable[[MapMember], Endpoint] = Endpoint.of
     """Where a member listens, which may differ from its address in the map."""
@@ -120,7 +120,7 @@ class ReplicaContext(NamedTuple):
     deletion_refusal: Callable[[], AllsourceError | None] = lambda: None
     """Why no record of log format 3 may be written now (`MemberFormats.deletion_refusal`)."""
 
-    def turns(self, budget_us: int) -> TimeSlices:
+    def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
         return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.has_many_users)
 
@@ -218,15 +218,15 @@ def build_member(context: ReplicaContext) -> ServingNode:
         log_ends=log_ends_of(states),
         promises_last=settings.durability == "fsync",
         peers=PeerWatch(core, context.network.renew, context.instruments, log),
-        rounds=Rounds(
+        poller=Poller(
             (
-                disk.look,
-                clock.look,
-                reconciler.look,
-                controller.look,
-                retention.look,
+                disk.poll,
+                clock.poll,
+                reconciler.poll,
+                controller.poll,
+                retention.poll,
                 activity.tick,
-                lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
+                lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
             ),
             settings.heartbeat_interval_ms / 1000,
             context.loop,
@@ -349,7 +349,7 @@ def _build_requests(
         retry=wait_queue.retry,
         now_us=clocks.steady,
         wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-        turns=context.turns(ANSWERS_US),
+        scheduler=context.time_slices(ANSWERS_US),
         on_fault=faults.met,
         control=settings.partitions,
         tag_bytes_of=context.tag_bytes_of,
@@ -362,7 +362,7 @@ def _build_requests(
         instruments,
         retry=wait_queue.retry,
         now_us=clocks.steady,
-        turns=context.turns(READS_US),
+        scheduler=context.time_slices(READS_US),
         on_fault=faults.met,
         waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
     )
@@ -377,7 +377,7 @@ def _build_requests(
         partition_count=settings.partitions,
         describe=context.describe,
         instruments=instruments,
-        turns=context.turns(RETRIES_US),
+        scheduler=context.time_slices(RETRIES_US),
         in_flight_max=max(settings.limits.queue_capacity, IN_FLIGHT_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
         deletion_refusal=context.deletion_refusal,

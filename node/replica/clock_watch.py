@@ -58,7 +58,7 @@ class ClockWatch:
         self._backoffs = {name: LogBackoff(clock) for name in ClockMetrics._fields}
         self.figures = ClockMetrics()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Update `figures`, and log what is wrong."""
         wall_us, now = self._wall_us(), self._clock()
         self._follow_step(wall_us - now - self._base_us, now)

@@ -27,10 +27,10 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import PartitionState
 
-REST_ITERATIONS = 5
+PAUSE_ITERATIONS = 5
 """Loop iterations for which the batcher pauses when it has left work queued. A read needs this many from
 its socket to its response, and would otherwise wait for it in each. An idle iteration costs 2 us."""
-REST_US = 500
+PAUSE_US = 500
 """If the iterations are busy, the pause ends with the first one after this long."""
 
 _P = ParamSpec("_P")
@@ -272,17 +272,17 @@ class Driver:
                 act(outcome)
             if has_more:
                 self._batcher_paused = True
-                self._loop.call_soon(self._rest, REST_ITERATIONS, self._clock() + REST_US)
+                self._loop.call_soon(self._pause, PAUSE_ITERATIONS, self._clock() + PAUSE_US)
         self._arm(replica.next_deadline)
         if replica.stuck is not self._reported_stuck:
             self._reported_stuck = replica.stuck
             self.work.stuck(self._reported_stuck)
 
-    def _rest(self, iterations: int, until_us: int) -> None:
+    def _pause(self, iterations: int, until_us: int) -> None:
         """Resume the batcher after `iterations` loop iterations or at `until_us`, whichever is first."""
         self._batcher_paused = iterations > 1 and self._clock() < until_us
         if self._batcher_paused:
-            self._loop.call_soon(self._rest, iterations - 1, until_us)
+            self._loop.call_soon(self._pause, iterations - 1, until_us)
         else:
             self.schedule()
 

@@ -25,7 +25,7 @@ from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.clock_watch import ClockWatch
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_broken_state, end_for_failed_sync
-from allsource.node.replica.monitors import PeerWatch, Rounds
+from allsource.node.replica.monitors import PeerWatch, Poller
 from allsource.node.replica.quarantine import ADVICE, DamagedPartitions
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
@@ -54,7 +54,7 @@ class ServingNode:
         log_ends: Sequence[LogEnd],
         promises_last: bool,
         peers: PeerWatch,
-        rounds: Rounds,
+        poller: Poller,
         scrub: Scrub,
         retention: Retention,
         scavenger: Scavenger,
@@ -81,7 +81,7 @@ class ServingNode:
         self._log_ends = log_ends
         self._promises_last = promises_last
         self._peers = peers
-        self._rounds = rounds
+        self._poller = poller
         self.scrub = scrub
         self.retention = retention
         self.scavenger = scavenger
@@ -110,7 +110,7 @@ class ServingNode:
         for partition, reason in self.damage.found.items():
             self._log.error("a partition is damaged: " + ADVICE, partition=partition, found=reason)
         self.driver.start()
-        self._rounds.start()
+        self._poller.start()
         self.scrub.start()
         self.scavenger.start()
 
@@ -130,7 +130,7 @@ class ServingNode:
 
     def stop(self) -> None:
         """Fail the remaining requests, stop the background tasks, and wait for the sync thread."""
-        self._rounds.stop()
+        self._poller.stop()
         self.scrub.stop()
         self.retention.stop()
         self.scavenger.stop()
@@ -159,27 +159,27 @@ class ServingNode:
         if beat.wall_us:
             self._cluster_clock.heard(peer, beat.wall_us, self._clock())
         self._instruments.beat_received()
-        self._peers.look()
+        self._peers.poll()
         self.activity.heard(peer, beat)
 
     def connected(self, peer: str, incarnation: int) -> None:
         """The connections to the peer are established."""
         self.core.registry.record_incarnation(peer, incarnation)
         self.driver.connected(peer)
-        self._peers.look()
-        self.activity.look()
+        self._peers.poll()
+        self.activity.poll()
 
     def lost(self, peer: str) -> None:
         """A connection with the peer broke."""
         self.driver.lost(peer)
-        self._peers.look()
+        self._peers.poll()
         self.activity.lost(peer)
 
     def refused(self, peer: str) -> None:
         """The peer's address refuses connections."""
         self.driver.refused(peer)
-        self._peers.look()
-        self.activity.look()
+        self._peers.poll()
+        self.activity.poll()
 
     # -- from the driver (`driver.Work`)
 
@@ -210,10 +210,10 @@ class ServingNode:
                 self._report_leadership(change)
         if outcome.beats:
             self._instruments.beats_sent(outcome.beats)
-            self._peers.look()
+            self._peers.poll()
             self.activity.sent()
         elif changes:
-            self.activity.look()
+            self.activity.poll()
         if outcome.sync_us is not None:
             self._instruments.synced(outcome.sync_us)
 

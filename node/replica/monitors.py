@@ -37,7 +37,7 @@ class PeerWatch:
         self._log = log
         self._states: dict[str, str] = {}
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Report the peers whose state has changed since the last check."""
         core = self._core
         for node in core.registry.all_nodes():
@@ -82,7 +82,7 @@ class DiskWatch:
         self._outage = False
         """Whether the server, not the disk, caused this node to yield."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Check the free space, and yield or resume leadership."""
         refusal, now = self._storage.pressure(), self._clock()
         readiness = self._core.registry.readiness(self._core.node_id)
@@ -114,14 +114,14 @@ class DiskWatch:
             self._outage = False
 
 
-class Rounds:
+class Poller:
     """Runs the checks on a timer. It does not use the heartbeats, because neither a single node nor a node
     that cannot write sends any."""
 
     def __init__(
-        self, looks: tuple[Callable[[], None], ...], every_s: float, loop: asyncio.AbstractEventLoop
+        self, polls: tuple[Callable[[], None], ...], every_s: float, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._looks = looks
+        self._polls = polls
         self._every_s = every_s
         self._loop = loop
         self._timer: asyncio.TimerHandle | None = None
@@ -129,9 +129,9 @@ class Rounds:
     def start(self) -> None:
         """Run the checks now, and then every `every_s`."""
         try:
-            with ExitStack() as looks:  # a failed check must not skip the others
-                for look in reversed(self._looks):
-                    looks.callback(look)
+            with ExitStack() as polls:  # a failed check must not skip the others
+                for poll in reversed(self._polls):
+                    polls.callback(poll)
         finally:  # or the next round
             self._timer = self._loop.call_later(self._every_s, self.start)
 

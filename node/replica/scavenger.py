@@ -52,7 +52,7 @@ _POLL_S = 0.1
 _PAUSE_US_MAX = 2_000_000
 _PRUNED_PER_ROUND = 20_000
 """Entries in each partition, so that the first pruning of a long log does not delay deletions."""
-_PURGE_REST = 4
+_PURGE_PAUSE_FACTOR = 4
 """After a background purge, the next one waits this many times as long as it took."""
 _KEY, _ABSENT_KEY = "scavenger", "scavenger-absent"
 
@@ -277,7 +277,7 @@ class Scavenger:
             await self._purge_completely()
         elif self._rewritten_entries != self._purged_entries and began_us >= self._purge_at_us:
             await self._purge(complete=False)
-            self._purge_at_us = self._steady_us() + _PURGE_REST * (self._steady_us() - began_us)
+            self._purge_at_us = self._steady_us() + _PURGE_PAUSE_FACTOR * (self._steady_us() - began_us)
         return _POLL_S if unfinished and not self._obstacle() else ROUND_S
 
     async def _serve(self) -> list[str]:
@@ -289,7 +289,7 @@ class Scavenger:
         commits = self._commits()
         while True:
             unfinished = await self._round(began_us, is_requested=True, at_least=commits)
-            left = {p: why for p, record in newest.items() if (why := self._lacks(p, record))}
+            left = {p: why for p, record in newest.items() if (why := self._why_not_cleared(p, record))}
             if not left and not unfinished:
                 break
             commits = {p: index for p, index in commits.items() if p in unfinished} | {
@@ -323,7 +323,7 @@ class Scavenger:
         except AllsourceError as error:
             return f"no leader confirmed the newest deletion [{error.code}]"
 
-    def _lacks(self, partition: int, record: int | str) -> str:
+    def _why_not_cleared(self, partition: int, record: int | str) -> str:
         """Why the local replica may still hold data that was deleted up to `record`; empty if it cannot."""
         if partition not in self._kept:
             return ""
@@ -367,7 +367,7 @@ class Scavenger:
                 self._pending[partition] = self._pending_in(partition)
             except Corrupt as fault:
                 self._quarantine(partition, fault)
-            await self._rest()
+            await self._pause()
         self._percent = share_to_keep_up(
             self._settings.loop_percent,
             self._worked_us,
@@ -390,10 +390,10 @@ class Scavenger:
                 self._rewritten_entries += run.rewritten_entries - entries
                 self._removed_bytes += max(0, run.removed_bytes - size)
                 entries, size = run.rewritten_entries, run.removed_bytes
-            await self._rest()
+            await self._pause()
         return False
 
-    async def _rest(self) -> None:
+    async def _pause(self) -> None:
         """Pause once a slice is used up, for as long as the share of the loop requires."""
         now = self._steady_us()
         worked_us = now - self._slice_began_us

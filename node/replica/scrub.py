@@ -26,9 +26,9 @@ from allsource.node.replica.quarantine import Suspect
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt
 
-TURN_BYTES = 128 << 10
+STEP_BYTES = 128 << 10
 """Bytes read in one step, which takes half a millisecond from the page cache."""
-INDEX_TURN_BYTES = TURN_BYTES // 8
+INDEX_STEP_BYTES = STEP_BYTES // 8
 """Index rows are small, and each one costs a few calls."""
 REPAIR_BYTES_PER_S = 8 << 20
 """The rate of repair: an eighth of what the loop could copy."""
@@ -76,7 +76,7 @@ class Scrub:
 
     def start(self) -> None:
         """Start, or resume from the stored progress."""
-        self._timer = self._call_later(AGAIN_S, self._turn)
+        self._timer = self._call_later(AGAIN_S, self._step)
 
     def stop(self) -> None:
         """Stop the scan."""
@@ -88,14 +88,14 @@ class Scrub:
         """The scrub's values for `/metrics`."""
         return {"scrub_bytes": self.bytes, "scrub_last_pass_timestamp_seconds": self.passed_s}
 
-    def _turn(self) -> None:
+    def _step(self) -> None:
         pause_s = 60 * AGAIN_S
         try:
             pause_s = self._repair() or self._verify_more()
         except AllsourceError as error:  # a storage failure also reaches the driver
             self._log.warning("the scrub failed; retrying in a minute", reason=error.message)
         finally:  # the loop logs any other error
-            self._timer = self._call_later(pause_s, self._turn)
+            self._timer = self._call_later(pause_s, self._step)
 
     def _repair(self) -> float:
         """Do one step of repair. Returns the pause in seconds, or 0 if nothing needs repair."""
@@ -105,8 +105,8 @@ class Scrub:
         if self.unrepairable and self._next > 1:  # look for other repairs only between two partitions
             return 0
         try:
-            if storage.repair_step(TURN_BYTES):
-                return TURN_BYTES / REPAIR_BYTES_PER_S
+            if storage.repair_step(STEP_BYTES):
+                return STEP_BYTES / REPAIR_BYTES_PER_S
         except Corrupt as fault:
             if "partition" not in fault.details:
                 if not self.unrepairable:
@@ -131,7 +131,7 @@ class Scrub:
             self._began_s = int(self._now_s())
         if not self._in_indexes and self._hosts(self._partition):
             try:
-                found = self._storage.check(self._partition, self._next, TURN_BYTES)
+                found = self._storage.check(self._partition, self._next, STEP_BYTES)
             except Corrupt as fault:
                 self._report(self._partition, fault)
                 return AGAIN_S
@@ -151,7 +151,7 @@ class Scrub:
         if not isinstance(self._storage, Suspect):
             return 0
         try:
-            size, self._in_indexes = self._storage.check_indexes(self._partition, start, INDEX_TURN_BYTES)
+            size, self._in_indexes = self._storage.check_indexes(self._partition, start, INDEX_STEP_BYTES)
         except Corrupt as fault:
             self._log.error(
                 "an index is damaged; rebuilding it from the log. Check whether the disk is failing",

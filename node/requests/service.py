@@ -97,13 +97,13 @@ class Service:
         partition_count: int,
         describe: Callable[[], dict[str, Any]],
         instruments: Instruments,
-        turns: Scheduler,
+        scheduler: Scheduler,
         in_flight_max: int,
         held_bytes_max: int,
         deletion_refusal: Callable[[], AllsourceError | None] = lambda: None,
     ) -> None:
-        """`describe` builds the response to `GET /v1/cluster`. `turns` limits how many retries start in one
-        loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
+        """`describe` builds the response to `GET /v1/cluster`. `scheduler` limits how many retries start in
+        one loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
         flight. `deletion_refusal` returns why deletions are not allowed now."""
         self.deletion_refusal = deletion_refusal
         self._router = router
@@ -112,7 +112,7 @@ class Service:
         self._forwarding = forwarding
         self._wait_queue = wait_queue
         self._instruments = instruments
-        self._retries = RetryQueue(turns, self._start)
+        self._retries = RetryQueue(scheduler, self._start)
         self._in_flight_max = in_flight_max
         self._held_bytes_max = held_bytes_max
         self._loop = loop
@@ -284,7 +284,7 @@ class Service:
                 self._timer = self._loop.call_later(SWEEP_S, self._sweep)
 
     def _expire(self) -> None:
-        self._reads.long_polls.look()
+        self._reads.long_polls.poll()
         late = self._deadlines.expire(self.now_us())
         if late:
             self._reads.forget_finished()

@@ -50,7 +50,7 @@ PAUSE_US = 2_000_000
 IDLE_PAUSE_US = 15_000_000
 """The pause while there are no policies. A node without a replica of their partition must ask."""
 SLICE_US = 2_000
-REST_S = 0.006
+SLICE_PAUSE_S = 0.006
 """A background round rests this long after each slice of work."""
 BATCH = 64
 """The most truncations in flight."""
@@ -130,10 +130,10 @@ class Retention:
         self._is_awaited = 0
         """The number of callers that wait for a round. A round does not rest while there are any."""
         self._task: asyncio.Task[None] | None = None
-        self._look_at = 0
+        self._next_start_us = 0
         self._round_at = steady_us() + (0 if storage.get_meta(RESTORED) else IDLE_PAUSE_US)
         self._seen_commit = 0
-        """The commit index of the policies' partition at the last look."""
+        """The commit index of the policies' partition at the last poll."""
         self._started_version = 0
         """The version of the policies when the last background round started."""
         self.stored = StoredPolicies()
@@ -142,7 +142,7 @@ class Retention:
         """What the last round found in this node's replicas."""
         self.deleted_events = 0
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start a round if one is due."""
         now = self._steady_us()
         try:
@@ -151,8 +151,8 @@ class Retention:
             self._failed(error)
             return
         is_running = self._task is not None and not self._task.done()
-        if is_due and not is_running and now >= self._look_at and self.refusal() is None:
-            self._look_at, self._started_version = now + LOOK_US, self.stored.version
+        if is_due and not is_running and now >= self._next_start_us and self.refusal() is None:
+            self._next_start_us, self._started_version = now + LOOK_US, self.stored.version
             self._task = asyncio.get_running_loop().create_task(self._in_background(), name="retention")
 
     def stop(self) -> None:
@@ -301,7 +301,7 @@ class Retention:
                 index = self._storage.index_of_position(partition, last) if last else 0
                 if index is not None and max(index, moved) <= self._replicas.commit_index(partition):
                     return True
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(SLICE_PAUSE_S)
             return False
 
         found = await together(map(is_current, hosted))
@@ -332,7 +332,7 @@ class Retention:
             else:
                 return
             if self._steady_us() >= until:
-                await asyncio.sleep(0 if self._is_awaited else REST_S)
+                await asyncio.sleep(0 if self._is_awaited else SLICE_PAUSE_S)
                 until = self._steady_us() + SLICE_US
         raise Unavailable("this node gave up a replica while it applied retention; try again")
 

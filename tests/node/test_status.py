@@ -80,7 +80,7 @@ async def test_a_group_is_shown_with_its_lag(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node counts it, whatever members report. The groups' own events do not count."""
-    monkeypatch.setattr(lag, "LOOK_S", 0.1)
+    monkeypatch.setattr(lag, "REFRESH_S", 0.1)
 
     def shown() -> dict[str, GroupMetrics]:
         return {name: one for view in cluster.views.values() for name, one in view.group_metrics().items()}

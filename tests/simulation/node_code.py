@@ -127,7 +127,7 @@ class NodeCode(RequestHandler):
             retry=wait_queue.retry,
             now_us=node.clock,
             wall_us=self._wall_us if node.plan.load.deletions else node.clock,
-            turns=Scheduler(),
+            scheduler=Scheduler(),
         )
         pages, loop = Pages(log, entries, limits), Loop(node)
         reads = Reads(
@@ -138,7 +138,7 @@ class NodeCode(RequestHandler):
             retry=wait_queue.retry,
             now_us=node.clock,
             # Virtual time stops within a loop iteration, so each clock read counts as a microsecond.
-            turns=TimeSlices(loop.call_soon, count().__next__, node.plan.reads_in_turn),
+            scheduler=TimeSlices(loop.call_soon, count().__next__, node.plan.reads_in_turn),
         )
         self._real = NodeService(
             router,
@@ -151,7 +151,7 @@ class NodeCode(RequestHandler):
             partition_count=node.plan.partitions,
             describe=dict,
             instruments=instruments,
-            turns=Scheduler(),
+            scheduler=Scheduler(),
             in_flight_max=Limits().queue_capacity,
             held_bytes_max=Limits().held_bytes_max,
         )

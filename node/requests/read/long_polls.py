@@ -43,7 +43,7 @@ _ANSWER_SHARE = 5
 PASSED_OVER_US = 1_000_000
 """A long poll returns an empty page this long after the first events that its filter excludes, so that a
 cursor advances even if its filter never matches."""
-_ENTRIES_LOOKED_AT = 256
+_ENTRIES_INSPECTED_MAX = 256
 """After more new entries than this, all waiters are woken without inspecting the entries."""
 
 _STREAM, _TAG, _PARTITION = range(3)
@@ -77,7 +77,7 @@ class LongPolls:
         self._of_source: dict[Source, dict[RequestContext, None]] = {}
         self._stale: set[int] = set()
         """Partitions whose waiters were failed. A partition stays here until this replica has caught up."""
-        self._look = 0
+        self._tick = 0
         """The time of the last check, in units of `LOOK_US`."""
 
     @property
@@ -101,11 +101,11 @@ class LongPolls:
             self._ready(context, commit)
             return
         if partition in self._stale:
-            told = self._replica.leader_commit(partition)
-            if told > commit:
+            leader_commit = self._replica.leader_commit(partition)
+            if leader_commit > commit:
                 context.refuse(_stale_replica(partition))
                 return
-            if told >= 0:
+            if leader_commit >= 0:
                 self._stale.discard(partition)
         while (evicted := self._limit.eviction_candidate(context)) is not None:
             if evicted is not context:
@@ -133,7 +133,7 @@ class LongPolls:
             return
         first, watched.seen = watched.seen + 1, commit
         woken = list(watched.by_interest)
-        if commit - first < _ENTRIES_LOOKED_AT:
+        if commit - first < _ENTRIES_INSPECTED_MAX:
             try:
                 woken = _touched(watched.by_interest, self._pages.committed(partition, first, commit))
             except Corrupt as error:  # the core drops the partition, and `damaged` is called
@@ -161,25 +161,25 @@ class LongPolls:
             self._remove_waiter(context)
             context.finish(Unavailable("the connection has ended"))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Release the reads that are nearly out of time, and fail those that wait on a stale replica."""
         now = self._now_us()
-        look = now // LOOK_US
-        if not self.count or look == self._look:
+        tick = now // LOOK_US
+        if not self.count or tick == self._tick:
             return
-        self._look = look
-        for moment in [moment for moment in self._due if moment <= look]:
+        self._tick = tick
+        for moment in [moment for moment in self._due if moment <= tick]:
             for context in list(self._due.get(moment, ())):
                 if self._remove_waiter(context):
                     self._ready(context, self._replica.commit_index(context.partition))
         for partition, watched in list(self._partitions.items()):
-            told = self._replica.leader_commit(partition)
-            if told >= 0 and self._replica.commit_index(partition) >= watched.told:
+            leader_commit = self._replica.leader_commit(partition)
+            if leader_commit >= 0 and self._replica.commit_index(partition) >= watched.leader_commit:
                 watched.current_at = now
             elif now - watched.current_at > CUT_OFF_US:
                 self._stale.add(partition)
                 self._fail_waiters(partition, _stale_replica(partition))
-            watched.told = max(watched.told, told)
+            watched.leader_commit = max(watched.leader_commit, leader_commit)
 
     def _fail_waiters(self, partition: int, error: AllsourceError) -> None:
         watched = self._partitions.get(partition)
@@ -209,13 +209,13 @@ class LongPolls:
 class _PolledPartition:
     """The state of a partition that has waiters."""
 
-    __slots__ = ("by_interest", "current_at", "seen", "told")
+    __slots__ = ("by_interest", "current_at", "leader_commit", "seen")
 
     def __init__(self, seen: int, now: int) -> None:
         self.by_interest: dict[Interest, dict[RequestContext, None]] = {}
         self.seen = seen
         """The log index up to which the waiters are known to have no new events."""
-        self.told = 0
+        self.leader_commit = 0
         """The leader's commit index at the last check. A healthy replica reaches it by the next check."""
         self.current_at = now
         """When this replica was last up to date."""

@@ -97,8 +97,8 @@ class _WaitingRead(NamedTuple):
 
 
 class Reads:
-    """Queues and serves this node's reads. `turns` limits the time spent in each loop iteration. `retry`
-    receives the reads that this node turns out to be unable to serve."""
+    """Queues and serves this node's reads. `scheduler` limits the time spent in each loop iteration.
+    `retry` receives the reads that this node turns out to be unable to serve."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class Reads:
         *,
         retry: Callable[[RequestContext], None],
         now_us: Callable[[], int],
-        turns: Scheduler,
+        scheduler: Scheduler,
         on_fault: OnFault = not_expected,
         waiting_bytes_max: int = BYTES_MAX,
     ) -> None:
@@ -124,7 +124,7 @@ class Reads:
         self._pages = pages
         self.groups = groups
         self._retry = retry
-        self._turns = turns
+        self._scheduler = scheduler
         self._queues: dict[Source | str, _ReadQueue] = {}
         """One queue per connection, or per user for callers with one request at a time (HTTP)."""
         self._ready_count = 0
@@ -228,7 +228,7 @@ class Reads:
             queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
         queue.contexts.append((context, bound))
         self._ready_count += 1
-        self._turns.add(queue, queue.user)
+        self._scheduler.add(queue, queue.user)
 
     def on_drain(self, source: Source) -> None:
         """Handle a connection that can accept responses again, or has closed."""
@@ -236,7 +236,7 @@ class Reads:
             self.long_polls.forget(source)
         queue = self._queues.get(source)
         if queue is not None:
-            self._turns.add(queue, queue.user)
+            self._scheduler.add(queue, queue.user)
 
     def serve_next(self, queue: _ReadQueue) -> bool:
         """Serve the first read of a queue, if its caller accepts responses. True if more can be served."""
@@ -297,7 +297,7 @@ class Reads:
         if request.token and not context.min_index and isinstance(answer, Page) and answer.deleted:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page):
-            self._turns.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
+            self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
 
     def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:

@@ -19,8 +19,8 @@ _AT_ONCE = 32
 class RetryQueue:
     """A FIFO queue of requests to retry. `start` starts one request's next attempt."""
 
-    def __init__(self, turns: Scheduler, start: Callable[[RequestContext], None]) -> None:
-        self._turns = turns
+    def __init__(self, scheduler: Scheduler, start: Callable[[RequestContext], None]) -> None:
+        self._scheduler = scheduler
         self._start = start
         self._contexts: deque[RequestContext] = deque()
 
@@ -28,7 +28,7 @@ class RetryQueue:
         """Queue these requests. They start at once if the current time slice allows."""
         self._contexts.extend(contexts)
         if self._contexts:
-            self._turns.add(self)
+            self._scheduler.add(self)
 
     def step(self) -> bool:
         """Start a few attempts (`time_slices.Worker`)."""

@@ -75,8 +75,8 @@ class Batcher:
     """Decides appends and proposes them in batches.
 
     `retry` receives requests whose attempt here ended without a response. `now_us` is the monotonic clock
-    for deadlines, and `wall_us` the clock for event timestamps. `turns` limits the time spent on responses.
-    `entries` supplies the stored entries from which duplicates are answered.
+    for deadlines, and `wall_us` the clock for event timestamps. `scheduler` limits the time spent on
+    responses. `entries` supplies the stored entries from which duplicates are answered.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Batcher:
         retry: Callable[[RequestContext], None],
         now_us: Callable[[], int],
         wall_us: Callable[[], int],
-        turns: Scheduler,
+        scheduler: Scheduler,
         on_fault: OnFault = not_expected,
         control: int = -1,
         tag_bytes_of: Callable[[str], int | None] = lambda user: None,
@@ -117,9 +117,9 @@ class Batcher:
         self._retry = retry
         self._now_us = now_us
         self._wall_us = wall_us
-        self._turns = turns
+        self._scheduler = scheduler
         self._responder = Responder(
-            driver, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, turns=turns
+            driver, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, scheduler=scheduler
         )
         self._backlogs: dict[int, PendingAppends] = {}
         self._open: list[PendingAppends] = []
@@ -162,7 +162,7 @@ class Batcher:
         if self._queue.is_empty or self._on_held is not None:
             return False
         slots = self._free_slots()
-        at_once, most_us, shared = DRAIN_AT_ONCE, RUN_US, self._turns.has_many_users()
+        at_once, most_us, shared = DRAIN_AT_ONCE, RUN_US, self._scheduler.has_many_users()
         if shared:
             at_once, most_us = 1, SHARED_RUN_US
             if slots > 0 and (large := self._large_next()) is not None:

@@ -34,7 +34,7 @@ ANSWERED_AT_ONCE = 64
 class Responder:
     """Sends the responses to appends, including retries of appends that are already in the log.
 
-    `retry` receives requests whose attempt here ended without a response. `turns` spreads the work over
+    `retry` receives requests whose attempt here ended without a response. `scheduler` spreads the work over
     loop iterations, because one commit can complete tens of thousands of appends.
     """
 
@@ -48,7 +48,7 @@ class Responder:
         *,
         retry: Callable[[RequestContext], None],
         now_us: Callable[[], int],
-        turns: Scheduler,
+        scheduler: Scheduler,
     ) -> None:
         self._driver = driver
         self._replica = driver.replica
@@ -58,7 +58,7 @@ class Responder:
         self._instruments = instruments
         self._retry = retry
         self._now_us = now_us
-        self._turns = turns
+        self._scheduler = scheduler
         self.pending_count = 0
         """The number of accepted appends that wait for a quorum."""
 
@@ -70,7 +70,7 @@ class Responder:
         """Record the new commit index, and schedule the responses that waited for it."""
         backlog.commit = commit
         if backlog.pending or backlog.waiting:
-            self._turns.add(backlog)
+            self._scheduler.add(backlog)
 
     def answer(self, backlog: PendingAppends) -> bool:
         """Respond to some committed appends, oldest first. Returns True if more are due."""

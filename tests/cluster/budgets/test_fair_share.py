@@ -27,7 +27,7 @@ class Node:
         self.shares = FairShares(
             lambda: self.now_us, lambda: self.now_us - self.idle_us, lambda user: self.limit
         )
-        self.turns = TimeSlices(self.soon.append, lambda: self.now_us, 10_000)
+        self.scheduler = TimeSlices(self.soon.append, lambda: self.now_us, 10_000)
         self.begun: deque[UserConnection] = deque()
 
     def goes_round(self, cost_us: int = 0, idle_us: int = 0) -> int:
@@ -56,7 +56,7 @@ class UserConnection(Connection):
     def __init__(self, node: Node, user: str = "", requests: int = 0) -> None:
         super().__init__()
         self.node = node
-        self.intake = RequestInbox(self, node.turns, in_flight_max=4096)
+        self.intake = RequestInbox(self, node.scheduler, in_flight_max=4096)
         self.intake.share = node.shares.of(user or f"user {next(NUMBERS)}")
         if requests:
             self.ask(requests)
@@ -199,7 +199,7 @@ def test_a_per_user_limit_applies_without_competition_and_follows_the_file() -> 
     user = UserConnection(node, "orders", requests=20)
     assert user.share.in_flight == 3
     node.limit = None
-    node.shares.look_again()
+    node.shares.reload_limits()
     node.goes_round()
     assert len(user.handed_over) == 20
 

@@ -19,7 +19,7 @@ class Loop:
 
     def __init__(self) -> None:
         self.callbacks: list[Callable[[], None]] = []
-        self.turns = TimeSlices(self.callbacks.append, lambda: 0, BUDGET_US)
+        self.scheduler = TimeSlices(self.callbacks.append, lambda: 0, BUDGET_US)
 
     def run(self) -> None:
         while self.callbacks:
@@ -30,7 +30,7 @@ class Loop:
 
 def test_dispatch_stops_at_the_in_flight_limit() -> None:
     connection, loop = Connection(), Loop()
-    intake = RequestInbox(connection, loop.turns, in_flight_max=2)
+    intake = RequestInbox(connection, loop.scheduler, in_flight_max=2)
     intake.take_frames([frame(5)])
     loop.run()
     assert connection.handed_over == [1, 2]
@@ -44,7 +44,7 @@ def test_dispatch_stops_at_the_in_flight_limit() -> None:
 
 def test_queued_frames_resume_when_the_limit_falls_on_a_frame_boundary() -> None:
     connection, loop = Connection(), Loop()
-    intake = RequestInbox(connection, loop.turns, in_flight_max=2)
+    intake = RequestInbox(connection, loop.scheduler, in_flight_max=2)
     intake.take_frames([frame(2), frame(2), frame(1)])
     loop.run()
     for _ in range(5):
@@ -59,7 +59,7 @@ def test_queued_frames_resume_when_the_limit_falls_on_a_frame_boundary() -> None
 def test_dispatch_pauses_while_a_connection_does_not_read_its_responses() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
-    intake = RequestInbox(connection, loop.turns, in_flight_max=2)
+    intake = RequestInbox(connection, loop.scheduler, in_flight_max=2)
     intake.take_frames([frame(1)])
     loop.run()
     assert connection.handed_over == []
@@ -72,7 +72,7 @@ def test_dispatch_pauses_while_a_connection_does_not_read_its_responses() -> Non
 def test_a_peer_has_no_in_flight_limit() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
-    intake = RequestInbox(connection, loop.turns, in_flight_max=None)
+    intake = RequestInbox(connection, loop.scheduler, in_flight_max=None)
     intake.take_requests([(number, TIMEOUT_MS, READ) for number in range(40)])
     loop.run()
     assert connection.handed_over == list(range(40))
@@ -84,7 +84,7 @@ def test_a_peer_has_no_in_flight_limit() -> None:
 
 def test_a_frame_is_dispatched_in_bounded_batches() -> None:
     connection, loop = Connection(), Loop()
-    RequestInbox(connection, loop.turns, in_flight_max=1000).take_frames([frame(2 * BATCH_MAX + 3)])
+    RequestInbox(connection, loop.scheduler, in_flight_max=1000).take_frames([frame(2 * BATCH_MAX + 3)])
     assert connection.batches == [BATCH_MAX, BATCH_MAX, 3]
 
 
@@ -92,7 +92,7 @@ def test_a_ping_or_a_description_is_a_batch_of_its_own() -> None:
     """Requests cannot hide from the user's window behind one, and each gets a backpressure check."""
     connection, loop = Connection(), Loop()
     asked = [Ping(), READ, READ, DescribeCluster(), DescribeCluster(), READ]
-    intake = RequestInbox(connection, loop.turns, in_flight_max=1000)
+    intake = RequestInbox(connection, loop.scheduler, in_flight_max=1000)
     intake.take_requests([(number, TIMEOUT_MS, one) for number, one in enumerate(asked)])
     assert connection.batches == [1, 2, 1, 1, 1]
 
@@ -111,7 +111,7 @@ def test_invalid_and_overdue_requests_fail_without_their_batch() -> None:
 
 def test_the_users_slots_return_with_the_write_or_when_the_connection_ends() -> None:
     connection, loop, share = Connection(), Loop(), FairShares(lambda: 0, lambda: 0).of("orders")
-    intake = RequestInbox(connection, loop.turns, 9, share)
+    intake = RequestInbox(connection, loop.scheduler, 9, share)
     intake.take_frames([frame(4)])
     intake.reply(1, Pong())
     intake.settle()

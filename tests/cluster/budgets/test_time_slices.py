@@ -17,7 +17,7 @@ class Loop:
     def __init__(self) -> None:
         self.now = 0
         self.soon: list[Callable[[], None]] = []
-        self.turns = TimeSlices(self.soon.append, lambda: self.now, BUDGET_US)
+        self.scheduler = TimeSlices(self.soon.append, lambda: self.now, BUDGET_US)
         self.done: list[str] = []
 
     def goes_round(self) -> list[str]:
@@ -45,8 +45,8 @@ class Work:
 
 def test_work_within_the_budget_runs_immediately() -> None:
     loop = Loop()
-    loop.turns.add(Work(loop, "a", 3, 10))
-    loop.turns.add(Work(loop, "b", 1, 10))
+    loop.scheduler.add(Work(loop, "a", 3, 10))
+    loop.scheduler.add(Work(loop, "b", 1, 10))
     assert loop.done == ["a", "a", "a", "b"]
     assert loop.goes_round() == []
     assert not loop.soon, "an idle loop is left alone"
@@ -54,7 +54,7 @@ def test_work_within_the_budget_runs_immediately() -> None:
 
 def test_work_beyond_the_budget_runs_in_later_iterations() -> None:
     loop = Loop()
-    loop.turns.add(Work(loop, "a", 25, 10))
+    loop.scheduler.add(Work(loop, "a", 25, 10))
     assert len(loop.done) == 10
     assert len(loop.goes_round()) == 10
     assert len(loop.goes_round()) == 5
@@ -63,40 +63,40 @@ def test_work_beyond_the_budget_runs_in_later_iterations() -> None:
 
 def test_work_added_to_an_exhausted_slice_waits_for_the_next() -> None:
     loop = Loop()
-    loop.turns.add(Work(loop, "a", 1, BUDGET_US))
-    loop.turns.add(Work(loop, "b", 1, 1))
+    loop.scheduler.add(Work(loop, "a", 1, BUDGET_US))
+    loop.scheduler.add(Work(loop, "b", 1, 1))
     assert loop.done == ["a"]
     assert loop.goes_round() == ["b"]
 
 
 def test_long_and_short_jobs_are_interleaved() -> None:
     loop = Loop()
-    loop.turns.add(Work(loop, "much", 1000, 25))
+    loop.scheduler.add(Work(loop, "much", 1000, 25))
     little = Work(loop, "little", 2, 25)
-    loop.turns.add(little)
-    loop.turns.add(little)  # a worker is added for each request
+    loop.scheduler.add(little)
+    loop.scheduler.add(little)  # a worker is added for each request
     assert loop.goes_round() == ["much", "little", "much", "little"]
     assert loop.goes_round() == ["much"] * 4
 
 
 def test_one_large_step_uses_a_whole_slice() -> None:
     loop = Loop()
-    loop.turns.add(Work(loop, "a", 3, 50 * BUDGET_US))
+    loop.scheduler.add(Work(loop, "a", 3, 50 * BUDGET_US))
     assert [len(loop.goes_round()) for _ in range(3)] == [1, 1, 0]
 
 
 def test_deferred_work_is_charged_to_the_budget() -> None:
     loop = Loop()
     work = Work(loop, "a", 10, 10)
-    loop.turns.add(work)
+    loop.scheduler.add(work)
     loop.goes_round()
 
     class Charging(Work):
         def step(self) -> bool:
-            loop.turns.charge(40)
+            loop.scheduler.charge(40)
             return super().step()
 
-    loop.turns.add(Charging(loop, "b", 10, 10))
+    loop.scheduler.add(Charging(loop, "b", 10, 10))
     assert loop.done == ["b", "b"]
 
 
@@ -105,10 +105,10 @@ def test_work_that_causes_work_does_not_nest() -> None:
 
     class Parent(Work):
         def step(self) -> bool:
-            loop.turns.add(Work(loop, "child", 1, 1))
+            loop.scheduler.add(Work(loop, "child", 1, 1))
             return super().step()
 
-    loop.turns.add(Parent(loop, "parent", 1, 1))
+    loop.scheduler.add(Parent(loop, "parent", 1, 1))
     assert loop.done == ["parent"]
     assert loop.goes_round() == ["child"]
 
@@ -140,12 +140,12 @@ def test_a_read_confirmed_between_two_slices_is_served_in_the_next() -> None:
     """Otherwise it waits for one time slice of a flood before the core is asked, and for another
     afterwards."""
     loop = Loop()
-    loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
-    loop.turns.add(Work(loop, "flood", 1000, BUDGET_US), "greedy")
+    loop.scheduler = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
+    loop.scheduler.add(Work(loop, "flood", 1000, BUDGET_US), "greedy")
     loop.goes_round()
     loop.goes_round()
-    loop.turns.add(Work(loop, "request", 1, 1), "modest")
-    loop.soon.append(lambda: loop.turns.add(Work(loop, "answer", 1, 1), "modest"))
+    loop.scheduler.add(Work(loop, "request", 1, 1), "modest")
+    loop.soon.append(lambda: loop.scheduler.add(Work(loop, "answer", 1, 1), "modest"))
     done = [step for _ in range(4) for step in loop.goes_round()]
     assert done == ["request", "flood", "answer", "flood"]
 
@@ -154,13 +154,13 @@ def test_a_busy_user_waits_for_the_next_slice_while_users_compete() -> None:
     """Otherwise reads that are confirmed together are served in order, a flood's page before another user's
     only read."""
     loop = Loop()
-    loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
-    loop.turns.add(Work(loop, "page", 1, BUDGET_US), "greedy")
-    loop.turns.add(Work(loop, "page", 1, BUDGET_US), "greedy")
+    loop.scheduler = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
+    loop.scheduler.add(Work(loop, "page", 1, BUDGET_US), "greedy")
+    loop.scheduler.add(Work(loop, "page", 1, BUDGET_US), "greedy")
     while loop.soon:
         loop.goes_round()
-    loop.turns.add(Work(loop, "page", 1, BUDGET_US), "greedy")
-    loop.turns.add(Work(loop, "little", 1, 1), "modest")
+    loop.scheduler.add(Work(loop, "page", 1, BUDGET_US), "greedy")
+    loop.scheduler.add(Work(loop, "little", 1, 1), "modest")
     assert loop.done == ["little"]
     assert [step for _ in range(3) for step in loop.goes_round()] == ["page"]
 
@@ -168,11 +168,11 @@ def test_a_busy_user_waits_for_the_next_slice_while_users_compete() -> None:
 @pytest.mark.parametrize(("user", "pause_us"), [("greedy", MEMORY_US + BUDGET_US + 1), ("", 0)])
 def test_work_after_a_pause_or_for_several_users_is_not_deferred(user: str, pause_us: int) -> None:
     loop = Loop()
-    loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
+    loop.scheduler = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     for _ in range(2):
-        loop.turns.add(Work(loop, "page", 1, BUDGET_US), user)
+        loop.scheduler.add(Work(loop, "page", 1, BUDGET_US), user)
     while loop.soon:
         loop.goes_round()
     loop.now += pause_us
-    loop.turns.add(Work(loop, "later", 1, BUDGET_US), user)
+    loop.scheduler.add(Work(loop, "later", 1, BUDGET_US), user)
     assert loop.done == ["later"]

@@ -30,23 +30,23 @@ class View:
             for peer in beating if self.ms % 100 == 0 else ():
                 self.detector.heard(peer, self.ms * MS)
                 self.watch.heard(peer, self.ms * MS)
-            self.look()
+            self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         self.detector.tick(self.ms * MS)
         for peer in "bc":
             self.registry.set_node_health(peer, self.detector.state(peer) != DOWN)
-        self.watch.look(self.ms * MS)
+        self.watch.poll(self.ms * MS)
 
     def elect(self, leader: str | None, term: int) -> None:
         self.registry.record_leader(0, leader, term)
-        self.look()
+        self.poll()
 
     def kill(self, peer: str) -> None:
         self.detector.lost(peer, self.ms * MS)
         self.watch.lost(peer, self.ms * MS)
         self.detector.refused(peer, self.ms * MS)
-        self.look()
+        self.poll()
 
     def leaders(self) -> list[tuple[int, str | None]]:
         records = self.watch.timeline.after(0)[2]
@@ -150,13 +150,13 @@ def test_a_leader_that_only_peers_hear_has_no_time_without_writes() -> None:
     view.run_until(9000, "c")
     assert view.leaders() == [(1000, None), (1000, "b")]
     view.registry.leader_hints.heard("c", 0, "", 1)
-    view.look()
+    view.poll()
     assert view.leaders()[2:] == [(9000, None)]
 
 
 def test_a_member_that_leaves_is_removed() -> None:
     view = View()
     view.registry.unregister_node("c")
-    assert view.watch.look(view.ms * MS) == ["c"]
+    assert view.watch.poll(view.ms * MS) == ["c"]
     assert view.states("c") == [(1000, "removed")]
     assert list(view.watch.timeline.states) == ["a", "b"]

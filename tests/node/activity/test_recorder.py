@@ -165,7 +165,7 @@ async def test_a_step_of_the_wall_clock_moves_the_whole_history() -> None:
 
 
 async def test_a_failure_to_record_does_not_stop_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FailoverWatch, "look", lambda self, now: 1 / 0)
+    monkeypatch.setattr(FailoverWatch, "poll", lambda self, now: 1 / 0)
     async with Cluster(3) as cluster:
         result = await cluster.ask("n1", append(("s", events())))
         assert not isinstance(result, Exception)

@@ -81,7 +81,7 @@ def test_the_first_deletion_excludes_an_old_peer() -> None:
     node.meet(3, 1)
     for has_deletions in (False, True, True):
         node.store.has_deletions = has_deletions
-        node.formats.look(lambda peer, error: disconnected.append((peer, error.code)))
+        node.formats.poll(lambda peer, error: disconnected.append((peer, error.code)))
     assert disconnected == [("n3", "version")]
     with pytest.raises(ProtocolError):
         node.meet(3, 1)

@@ -413,7 +413,7 @@ def test_clients_are_disconnected_only_if_one_has_missed_the_founding_id(id_at_h
     assert origins.welcome_client() == id_at_handshake
     bootstrap.founding_id = "f1"
     for _ in range(2):
-        origins.look(None, 0)
+        origins.poll(None, 0)
     assert calls == disconnects
 
 

@@ -107,7 +107,7 @@ def test_a_coordinator_that_missed_heartbeats_for_long_moves_nothing() -> None:
     before = [set(a.holds), set(b.holds)]
     late = 4 * SECOND + 3 * SESSION_US
     assert group.figures(late).members == 0
-    assert not group.look(late).holders
+    assert not group.observe(late).holders
     for moment in range(3):
         for member in (a, b):
             member.beat(group, late + moment * SECOND)
@@ -241,4 +241,4 @@ def test_groups_without_heartbeats_free_their_slots(monkeypatch: pytest.MonkeyPa
         node.host.beat(GroupHeartbeat(f"look{number}"), 0, 0, "ada")
     node.now = SESSION_US + 1
     node.beat("other", "ada")
-    assert len(node.host._kept) == 1
+    assert len(node.host._groups) == 1

@@ -123,10 +123,10 @@ class Case:
     def is_settled(self) -> bool:
         return self.settled
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Advance to the next periodic check, and wait for the work that it starts."""
-        self.controller._looked_at -= STEP_EVERY_S
-        self.controller.look()
+        self.controller._polled_at -= STEP_EVERY_S
+        self.controller.poll()
         step = self.controller._step
         await until(lambda: step is None or step.done())
         if self.versions:
@@ -178,7 +178,7 @@ async def test_storing_the_founding_map_invalidates_no_plan() -> None:
     """The map is stored automatically a second after bootstrap, when an operator may be confirming a
     plan."""
     case = Case()
-    await case.look()
+    await case.poll()
     assert case.map.version == 1
     made = await case.controller.change(joined, expected=0)
     assert made.version == 2
@@ -240,27 +240,27 @@ async def test_a_member_is_dropped_only_if_every_partition_has_a_quorum_without_
 async def test_the_leader_stores_the_founding_map_once_it_names_all_directories() -> None:
     case = Case()
     whole, case.map = case.map, founded_by("n1", "n2", "n3")
-    await case.look()
+    await case.poll()
     assert case.asked == []
     case.map = whole
-    await case.look()
+    await case.poll()
     assert [member.replica_id for member in case.map.members] == ["r1", "r2", "r3"]
     assert (case.map.version, case.map.replicas) == (1, founded_by("n1", "n2", "n3").replicas)
-    await case.look()
+    await case.poll()
     assert len(case.versions) == 1
 
 
 async def test_joins_and_leaves_complete_when_all_partitions_are_settled() -> None:
     case = Case()
-    await case.look()
+    await case.poll()
     await case.controller.change(joined)
     await case.controller.change(lambda now: changes.leave(now, "n2"))
     case.settled = False
-    await case.look()
-    await case.look()
+    await case.poll()
+    await case.poll()
     assert [member.state for member in case.map.members] == ["member", "leaving", "member", "joining"]
     case.settled = True
-    await case.look()
+    await case.poll()
     assert [(member.id, member.state) for member in case.map.members] == [
         ("n1", "member"),
         ("n3", "member"),
@@ -273,11 +273,11 @@ async def test_being_settled_under_one_map_removes_no_member_under_the_next() ->
     """A step becomes due while all is settled, but starts just after a new map in which members leave.
     Guards against removing them immediately, which can lose the only quorum of a partition."""
     case = Case()
-    await case.look()
+    await case.poll()
     await case.controller.change(joined)
     case.map = case.versions[-1]
-    case.controller._looked_at -= STEP_EVERY_S
-    case.controller.look()
+    case.controller._polled_at -= STEP_EVERY_S
+    case.controller.poll()
     case.versions.append(changes.leave(case.map, "n2"))  # committed before the step has begun
     case.map = case.versions[-1]
     step = case.controller._step
@@ -290,7 +290,7 @@ async def test_being_settled_under_one_map_removes_no_member_under_the_next() ->
 async def test_only_the_leader_of_the_control_partition_takes_automatic_steps() -> None:
     case = Case()
     case.leads = False
-    await case.look()
+    await case.poll()
     assert case.asked == []
 
 
@@ -299,8 +299,8 @@ async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any
     case.leads = False
     case.map = replace(case.map, version=1)
     case.versions.append(case.map)
-    case.controller._looked_at = float("-inf")
-    case.controller.look()
+    case.controller._polled_at = float("-inf")
+    case.controller.poll()
     await until(lambda: len(case.versions) == 2)
     assert case.versions[-1].copy_offset > 9
     assert case.versions[-1].replicas == case.map.replicas

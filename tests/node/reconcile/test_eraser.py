@@ -74,7 +74,7 @@ class Node(Case):
 
     async def copy(self):
         """The number of the replica that is on disk after a check, or None if there is none."""
-        self.eraser.look()
+        self.eraser.poll()
         if self.eraser.reading is not None:
             await self.eraser.reading
         return self.kept.get(self.partition)

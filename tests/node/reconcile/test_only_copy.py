@@ -66,7 +66,7 @@ async def test_the_only_replica_stays_although_the_map_has_a_new_number_for_it(t
         before = entries_on_disk(nodes, "n1", partition)
         await find_damage(nodes, "n1", partition)
         await n1.controller.change(lambda now: replace(now, version=now.version + 1))
-        n1.controller.eraser.look()
+        n1.controller.eraser.poll()
         assert entries_on_disk(nodes, "n1", partition) == before > 0
         assert partition in n1.damage.found
 

@@ -8,7 +8,7 @@ from typing import Any
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.recovery import recovered
-from allsource.node.reconcile.reconciler import LOOKS_BEHIND
+from allsource.node.reconcile.reconciler import POLLS_BEHIND
 from allsource.storage.model.errors import Corrupt
 from tests.support.reconciling import Case
 
@@ -70,7 +70,7 @@ def test_released_replicas_stay_until_they_are_erased_together() -> None:
     case.told.clear()
     case.reconciler.released([one])
     case.reconciler.released([other])
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told == []
     assert case.reconciler.unused() == dict.fromkeys([one, other], ("n2", "n3", "n4"))
     case.reconciler.erase([one, other])
@@ -84,7 +84,7 @@ def test_a_new_number_in_the_map_does_not_erase_a_corrupt_replica() -> None:
     newest = replace(case.founding, version=1, replicas=(("n1@1", "n2", "n3"), *case.founding.replicas[1:]))
     assert case.commit(newest) == [("remember", 1), ("adopt", 1)]
     case.told.clear()
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told == []
     case.reconciler.erase([0])
     assert case.told == [("begin", {0: 1}), ("host", "state of 0", 1)]
@@ -114,10 +114,10 @@ def test_a_map_that_cannot_be_stored_is_applied_later() -> None:
     case.is_full = True
     newest = with_replicas(case.founding, 0, "n1", "n2", "n4")
     assert case.commit(newest) == []
-    case.reconciler.look()
+    case.reconciler.poll()
     case.is_full = False
     assert case.told == []
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told == [("remember", 1), ("adopt", 1)]
 
 
@@ -126,12 +126,12 @@ def test_replicas_without_disk_space_are_created_later() -> None:
     [partition] = [p for p in range(8) if p not in case.kept][:1]
     case.reconciler.map = with_replicas(case.founding, partition, "n1", "n2", "n3")  # as after a start
     case.is_full = True
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told == []
     case.is_full = False
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told[0] == ("begin", {partition: 1})
-    case.reconciler.look()
+    case.reconciler.poll()
     assert len(case.told) == 2, "once"
 
 
@@ -149,13 +149,13 @@ def test_a_non_voter_follows_the_map_and_a_voter_gets_the_named_replica() -> Non
 def test_a_node_that_missed_too_much_asks_a_peer_for_the_map() -> None:
     case = Case()
     case.newest = with_replicas(case.founding, 0, "n1", "n2", "n3")
-    for _ in range(LOOKS_BEHIND - 1):
-        case.reconciler.look()
+    for _ in range(POLLS_BEHIND - 1):
+        case.reconciler.poll()
     assert case.told == [], "it may come by itself"
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told[:3] == [("ask", "n2"), ("remember", 1), ("adopt", 1)]
-    for _ in range(2 * LOOKS_BEHIND):
-        case.reconciler.look()
+    for _ in range(2 * POLLS_BEHIND):
+        case.reconciler.poll()
     assert [one for one in case.told if one[0] == "ask"] == [("ask", "n2")]
 
 
@@ -165,11 +165,11 @@ def test_a_non_voter_recreates_its_corrupt_replica_of_the_map() -> None:
     case.commit(follows)
     case.found[8] = "a bad record"
     case.told.clear()
-    case.reconciler.look()
+    case.reconciler.poll()
     assert case.told == [], "it may be the only voter still"
     case.reconciler.erase([8])
     assert case.told == [("begin", {8: 1}), ("host", "state of 8", 1)]
-    case.reconciler.look()
+    case.reconciler.poll()
     assert len(case.told) == 2
 
 

@@ -25,15 +25,15 @@ def test_a_step_is_logged_at_once_and_reported_for_a_while():
         watch = ClockWatch(
             "n1", ClusterClock(), lambda: now, lambda: now + ahead, lambda: 0, structlog.get_logger()
         )
-        watch.look()
+        watch.poll()
         assert (lines, watch.warnings()) == ([], [])
         ahead = YEAR_US
-        watch.look()
-        watch.look()
+        watch.poll()
+        watch.poll()
     assert [(line["log_level"], line["ahead_s"]) for line in lines] == [("warning", YEAR_S)]
     now += STEP_REPORTED_US + 1
-    watch.look()
-    watch.look()
+    watch.poll()
+    watch.poll()
     assert (watch.figures.step_s, watch.warnings()) == (0, [])
 
 
@@ -60,5 +60,5 @@ async def test_every_node_names_the_wrong_clock_and_no_event_gets_its_time():
         for number in range(32):
             await cluster.ask("n2", append((f"s-{number}", events(1))))
         for member in cluster.members.values():
-            member.clock_watch.look()
+            member.clock_watch.poll()
             assert member.clock_watch.figures.timestamps_ahead_s < 600

@@ -254,7 +254,7 @@ async def test_the_loop_runs_other_callbacks_between_two_batcher_runs(shell: She
 async def test_a_read_is_confirmed_and_served_between_two_batcher_runs(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("allsource.node.replica.driver.REST_US", 60_000_000)
+    monkeypatch.setattr("allsource.node.replica.driver.PAUSE_US", 60_000_000)
     trace = shell.world.trace
     shell.world.more = 2
     shell.driver.schedule()
@@ -269,7 +269,7 @@ async def test_a_read_is_confirmed_and_served_between_two_batcher_runs(
 async def test_the_batcher_pauses_no_longer_than_its_limit(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("allsource.node.replica.driver.REST_ITERATIONS", 1 << 60)
+    monkeypatch.setattr("allsource.node.replica.driver.PAUSE_ITERATIONS", 1 << 60)
     shell.world.more = 2
     shell.driver.schedule()
     await until(lambda: shell.world.trace == ["pump", "pump"])

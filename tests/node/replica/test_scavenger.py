@@ -254,7 +254,7 @@ async def test_the_deletion_records_of_a_replica_out_of_service_prove_nothing(mo
         await delete(cluster)
         assert await requested(cluster, "n3") == []
         monkeypatch.setattr(scavenger, "STALL_S", 0.05)
-        monkeypatch.setattr(cluster.members["n3"].controller.eraser, "look", lambda: None)
+        monkeypatch.setattr(cluster.members["n3"].controller.eraser, "poll", lambda: None)
         cluster.members["n3"].driver.quarantine(0, Corrupt("a bad block"))
         assert len(await requested(cluster, "n3")) == 1
 
@@ -273,7 +273,7 @@ async def test_rewriting_pauses_for_the_rest_of_its_share(monkeypatch):
             for idle_us in (0, 2_000_000):
                 service._slice_began_us = now[0] + idle_us
                 now[0] += idle_us + 4000
-                await service._rest()
+                await service._pause()
         assert pauses == pytest.approx([0.016, 0.004])
 
 
@@ -289,7 +289,7 @@ async def test_slices_grow_when_a_busy_loop_prolongs_the_pauses(monkeypatch):
             patch.setattr(service, "_steady_us", lambda: now[0])
             patch.setattr(asyncio, "sleep", sleep)
             service._slice_began_us = now[0] - scavenger.SLICE_US
-            await service._rest()
+            await service._pause()
         assert service._slice_us == scavenger.SLICE_US + 8000
 
 

@@ -13,10 +13,10 @@ import structlog
 
 from allsource.node.replica.quarantine import Suspect
 from allsource.node.replica.scrub import (
-    INDEX_TURN_BYTES,
+    INDEX_STEP_BYTES,
     PASS_EVERY_S,
     REPAIR_BYTES_PER_S,
-    TURN_BYTES,
+    STEP_BYTES,
     Scrub,
 )
 from allsource.storage.files.directory import claim_existing
@@ -123,13 +123,13 @@ def test_a_time_slice_is_short() -> None:
     while not bench.scrub.passed_s:
         bench.turn()
         before, most = bench.scrub.bytes, max(most, bench.scrub.bytes - before)
-    assert 0 < most <= TURN_BYTES
+    assert 0 < most <= STEP_BYTES
 
 
 def test_the_scrub_resumes_its_position_after_a_restart() -> None:
     storage, size = filled()
     first = Bench(storage)
-    first.run_until(lambda: first.scrub.bytes > size / 2 + TURN_BYTES)
+    first.run_until(lambda: first.scrub.bytes > size / 2 + STEP_BYTES)
     again = Bench(storage)
     again.run_until(lambda: again.scrub.passed_s)
     assert again.scrub.bytes == size // 2
@@ -248,7 +248,7 @@ def test_corrupt_metadata_is_found_and_cannot_be_rebuilt(tmp_path: Path) -> None
         bench = Bench(storage)
         bench.run_until(lambda: storage.is_suspect)
         with pytest.raises(Corrupt, match="allsource cluster replace"):
-            storage.repair_step(TURN_BYTES)
+            storage.repair_step(STEP_BYTES)
         bench.run_until(lambda: bench.scrub.passed_s)
         assert "allsource cluster replace" in bench.scrub.unrepairable
 
@@ -327,7 +327,7 @@ def test_a_pass_reads_each_index_row_once_in_short_time_slices(tmp_path: Path) -
             bench.turn()
             before, most = bench.scrub.bytes, max(most, bench.scrub.bytes - before)
     assert bench.scrub.bytes == sum(len(key) + len(value) for key, value in rows)
-    assert INDEX_TURN_BYTES <= most < INDEX_TURN_BYTES + 100
+    assert INDEX_STEP_BYTES <= most < INDEX_STEP_BYTES + 100
 
 
 def test_the_scrub_continues_after_an_unexpected_error(monkeypatch):

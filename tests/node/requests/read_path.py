@@ -71,7 +71,7 @@ class Core:
 class Log:
     """One partition's log, the events in it, and the read path over it."""
 
-    def __init__(self, limits: Limits | None = None, turns: Scheduler | None = None) -> None:
+    def __init__(self, limits: Limits | None = None, scheduler: Scheduler | None = None) -> None:
         self.storage = MemoryStorage(partition_count=1)
         self.core = Core()
         self.retried: list[RequestContext] = []
@@ -85,7 +85,7 @@ class Log:
             Instruments(self.metrics),
             retry=self.retried.append,
             now_us=lambda: self.core.now,
-            turns=turns or Scheduler(),
+            scheduler=scheduler or Scheduler(),
         )
         self.events: list[Event] = []
         self.index = 0

@@ -288,9 +288,9 @@ def test_a_slow_burst_yields_to_the_loop() -> None:
 
 def shared_write_path() -> WritePath:
     """A `WritePath` that several users send requests to."""
-    turns = Scheduler()
-    turns.has_many_users = lambda: True
-    return WritePath(turns)
+    scheduler = Scheduler()
+    scheduler.has_many_users = lambda: True
+    return WritePath(scheduler)
 
 
 def test_with_several_users_large_appends_get_separate_iterations() -> None:

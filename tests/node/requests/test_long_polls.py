@@ -143,10 +143,10 @@ def test_a_read_that_finds_nothing_is_told_how_far_the_scan_got(log: Log) -> Non
         log.core.now = now
         log.append(("a", 1))
         commit(log)
-        log.reads.long_polls.look()
+        log.reads.long_polls.poll()
         assert answers == []
     log.core.now = 2 * SECOND + module.LOOK_US
-    log.reads.long_polls.look()
+    log.reads.long_polls.poll()
     (page,) = answers
     assert (page.slices, page.next_from) == ((), 6)
     assert log.reads.long_polls.count == 0
@@ -173,7 +173,7 @@ def test_entries_without_events_wake_nobody(log: Log) -> None:
 def test_after_many_entries_every_waiting_read_checks_for_itself(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_ENTRIES_LOOKED_AT", 2)
+    monkeypatch.setattr(module, "_ENTRIES_INSPECTED_MAX", 2)
     waiting, other = ask(log, stream("a", 3)), ask(log, stream("new"))
     for _ in range(3):
         log.append(("a", 1))
@@ -190,10 +190,10 @@ def test_a_read_near_its_deadline_returns_what_there_is(log: Log) -> None:
         ask(log, partition(4)),
     ]
     log.core.now = ANSWERED_AT - SECOND
-    log.reads.long_polls.look()
+    log.reads.long_polls.poll()
     assert waiting == [[], [], [], []]
     log.core.now = ANSWERED_AT
-    log.reads.long_polls.look()
+    log.reads.long_polls.poll()
     assert [page.slices for (page,) in waiting] == [()] * 4
     assert [waiting[0][0].current_version, waiting[1][0].current_version] == [2, 0]
     assert waiting[3] == [PartitionPage(0, 3, 4, True, ())]
@@ -209,7 +209,7 @@ def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> No
     log.reads.local(context)
     while not answers:
         log.core.now += 10_000
-        log.reads.long_polls.look()
+        log.reads.long_polls.poll()
     assert began + wait_us // 2 - module.LOOK_US <= log.core.now < context.deadline_us
 
 
@@ -228,10 +228,10 @@ def test_a_stalled_replica_rejects_waiting_reads(log: Log) -> None:
     log.core.told = -1
     for moment in (SECOND // 2, SECOND):
         log.core.now = moment
-        log.reads.long_polls.look()
+        log.reads.long_polls.poll()
         assert waiting == []
     log.core.now = SECOND + 1 + module.LOOK_US
-    log.reads.long_polls.look()
+    log.reads.long_polls.poll()
     (error,) = waiting
     assert isinstance(error, Unavailable)
     assert "not receiving updates" in error.message
@@ -240,13 +240,13 @@ def test_a_stalled_replica_rejects_waiting_reads(log: Log) -> None:
 def test_a_replica_that_progresses_but_keeps_lagging_rejects_waiting_reads(log: Log) -> None:
     """The reads wait on a quiet stream, whose new events other replicas may have had for a long time."""
     waiting = ask(log, stream("a", 3))
-    for look in range(1, 7):
+    for poll in range(1, 7):
         assert waiting == []
         log.append(("other", 1))
         commit(log)
-        log.core.told = log.index + 100 * look
+        log.core.told = log.index + 100 * poll
         log.core.now += module.LOOK_US
-        log.reads.long_polls.look()
+        log.reads.long_polls.poll()
     assert [type(answer) for answer in waiting] == [Unavailable]
 
 
@@ -257,7 +257,7 @@ def test_a_replica_that_lags_briefly_at_each_check_keeps_waiting_reads(log: Log)
         commit(log)
         log.core.told = log.index + 1
         log.core.now += module.LOOK_US
-        log.reads.long_polls.look()
+        log.reads.long_polls.poll()
     assert waiting == []
 
 
@@ -266,7 +266,7 @@ def test_a_stalled_replica_accepts_no_long_polls_until_it_has_caught_up(log: Log
     log.core.told = log.index + 1
     for _ in range(7):
         log.core.now += module.LOOK_US
-        log.reads.long_polls.look()
+        log.reads.long_polls.poll()
     assert [type(answer) for answer in ask(log, stream("a", 3))] == [Unavailable]
     assert numbers(ask(log, stream("a", 2))) == [2]  # existing events are still returned
     log.append(("other", 1))
@@ -283,7 +283,7 @@ def test_without_a_leader_each_long_poll_waits_the_full_time(log: Log) -> None:
         began = log.core.now
         while not waiting:
             log.core.now += module.LOOK_US
-            log.reads.long_polls.look()
+            log.reads.long_polls.poll()
         assert log.core.now - began > module.CUT_OFF_US
 
 

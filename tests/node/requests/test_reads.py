@@ -268,7 +268,7 @@ class SlowLog:
     def __init__(self) -> None:
         self.now = 0
         self.soon: list[Callable[[], None]] = []
-        self.log = Log(turns=TimeSlices(self.soon.append, lambda: self.now, 10_000))
+        self.log = Log(scheduler=TimeSlices(self.soon.append, lambda: self.now, 10_000))
         self.log.append(("a", 1))
         self.log.core.commit = 1
         self.served = 0
@@ -382,12 +382,12 @@ class Costs:
             self.bytes += sum(len(entry.record) for entry in found)
             return found
 
-        def look(*arguments: Any, **named: Any) -> list[StreamSlice]:
+        def poll(*arguments: Any, **named: Any) -> list[StreamSlice]:
             self.looks += 1
             return slices(*arguments, **named)
 
         monkeypatch.setattr(log.storage, "entries_at", read)
-        monkeypatch.setattr(log.storage, "slices", look)
+        monkeypatch.setattr(log.storage, "slices", poll)
 
 
 @pytest.mark.parametrize("forward", [True, False])

@@ -617,11 +617,11 @@ async def test_the_serving_node_is_told_the_user(monkeypatch: pytest.MonkeyPatch
         seen = []
         submit = cluster.members["n3"].submit
 
-        def look(request: Any, **options: Any) -> None:
+        def poll(request: Any, **options: Any) -> None:
             seen.append(request)
             submit(request, **options)
 
-        monkeypatch.setattr(cluster.members["n3"], "submit", look)
+        monkeypatch.setattr(cluster.members["n3"], "submit", poll)
         asked = append((stream, events()))
         assert isinstance(await cluster.ask("n1", asked, user="orders"), AppendResult)
         await cut_off(cluster, "n1", "n3")

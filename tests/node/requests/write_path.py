@@ -100,7 +100,7 @@ class WritePath:
     """The write path, run one loop iteration at a time."""
 
     def __init__(
-        self, turns: Scheduler | None = None, limits: Limits | None = None, tag_bytes: int | None = None
+        self, scheduler: Scheduler | None = None, limits: Limits | None = None, tag_bytes: int | None = None
     ) -> None:
         """`tag_bytes` is how many bytes each user may store under a tag."""
         self.limits = limits or Limits()
@@ -110,7 +110,7 @@ class WritePath:
         self.metrics = LockFreeMetrics()
         self.retried: list[RequestContext] = []
         self.now = 0
-        self.turns = Scheduler() if turns is None else turns
+        self.scheduler = Scheduler() if scheduler is None else scheduler
         self.batcher = Batcher(
             self.core,
             self.storage,
@@ -121,7 +121,7 @@ class WritePath:
             retry=self.retried.append,
             now_us=lambda: self.now,
             wall_us=lambda: 1000,
-            turns=self.turns,
+            scheduler=self.scheduler,
             tag_bytes_of=lambda user: tag_bytes,
         )
 

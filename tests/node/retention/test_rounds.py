@@ -226,7 +226,7 @@ async def test_parked_events_and_those_after_them_stay_until_they_are_replayed()
 
 @pytest.mark.parametrize("change", ["reset", "wider prefix", "new group"])
 async def test_a_group_that_changes_after_the_plan_loses_nothing(monkeypatch, change):
-    monkeypatch.setattr(service.Retention, "look", lambda self: None)
+    monkeypatch.setattr(service.Retention, "poll", lambda self: None)
     truncate = service.Retention._truncate
 
     async def after_the_change(self, *arguments):
@@ -271,7 +271,7 @@ async def test_a_policy_is_refused_until_all_members_support_deletion():
 
 
 async def test_the_log_stops_growing_under_max_age(monkeypatch):
-    monkeypatch.setattr(service.Retention, "look", lambda self: None)  # its records depend on timing
+    monkeypatch.setattr(service.Retention, "poll", lambda self: None)  # its records depend on timing
     async with Cluster(1) as cluster:
         storage, sizes = cluster.storages["n1"], []
         await set_policy(cluster, max_age="150m")
