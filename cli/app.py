@@ -1,7 +1,8 @@
 """The `allsource` command group, which also turns every error into a message and an exit status.
 
-Exit statuses: 0 success; 1 the command failed, a drill found a violation, or the output pipe was closed; 2
+Exit statuses: 0 success; 1 the command failed, a check found a problem, or the output pipe was closed; 2
 invalid arguments or configuration; 70 a bug in allsource; 130 interrupted.
+A command's help names any other status.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any
 
 import click
@@ -30,50 +32,81 @@ _NO_CRYPTOGRAPHY = (
     " install --prefer-binary cryptography, or use this command on another machine (docs/platforms.md)"
 )
 
-_COMMANDS = {
-    "init": ("init.command", "init"),
-    "launch": ("launch.command", "launch"),
-    "node": ("node", "node"),
-    "status": ("basic", "status"),
-    "cluster": ("members.command", "cluster"),
-    "append": ("basic", "append"),
-    "read": ("basic", "read"),
-    "streams": ("streams", "streams"),
-    "tail": ("transfer.tail", "tail"),
-    "export": ("transfer.export", "export"),
-    "import": ("transfer.load", "load"),
-    "truncate": ("remove.command", "truncate"),
-    "delete": ("remove.command", "delete"),
-    "erase": ("remove.command", "erase"),
-    "groups": ("groups", "groups"),
-    "retention": ("retention", "retention"),
-    "config": ("configure", "config"),
-    "certs": ("certs.command", "certs"),
-    "users": ("users.command", "users"),
-    "scavenge": ("scavenge", "scavenge"),
-    "verify": ("verify", "verify"),
-    "backup": ("backup.command", "backup"),
-    "checkpoint": ("checkpoint", "checkpoint"),
-    "restore": ("restore", "restore"),
-    "unsafe-recover": ("recover", "unsafe_recover"),
-    "drill": ("drill.command", "drill"),
-    "bench": ("bench.command", "bench"),
-    "compile": ("compile", "compile_nodes"),
+_SECTIONS = {
+    "Run a cluster": {
+        "init": "init.command:init",
+        "launch": "launch.command:launch",
+        "node": "node:node",
+        "status": "basic:status",
+        "cluster": "members.command:cluster",
+    },
+    "Write and read events": {
+        "append": "basic:append",
+        "read": "basic:read",
+        "streams": "streams:streams",
+        "tail": "transfer.tail:tail",
+        "groups": "groups:groups",
+        "export": "transfer.export:export",
+        "import": "transfer.load:load",
+    },
+    "Delete events": {
+        "truncate": "remove.command:truncate",
+        "delete": "remove.command:delete",
+        "erase": "remove.command:erase",
+        "retention": "retention:retention",
+        "scavenge": "scavenge:scavenge",
+    },
+    "Configure and secure": {
+        "config": "configure:config",
+        "certs": "certs.command:certs",
+        "users": "users.command:users",
+    },
+    "Back up and repair": {
+        "backup": "backup.command:backup",
+        "checkpoint": "checkpoint:checkpoint",
+        "restore": "restore:restore",
+        "verify": "verify:verify",
+        "unsafe-recover": "recover:unsafe_recover",
+    },
+    "Test and tune": {
+        "drill": "drill.command:drill",
+        "bench": "bench.command:bench",
+        "compile": "compile:compile_nodes",
+    },
 }
+"""The headings of `--help`, each with its commands and their places below `allsource.cli`."""
+
+_COMMANDS = {name: place for section in _SECTIONS.values() for name, place in section.items()}
 
 
 class _LazyGroup(click.Group):
-    """A group that imports each command's module on first use."""
+    """A group that imports each command's module on first use, and lists the commands under headings."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in _COMMANDS:
-            return None
-        module, name = _COMMANDS[cmd_name]
-        command: click.Command = getattr(importlib.import_module(f"allsource.cli.{module}"), name)
-        return command
+        return _load(cmd_name) if cmd_name in _COMMANDS else None
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if args[:1] == ["help"]:
+            args = [*takewhile(lambda word: not word.startswith("-"), args[1:]), "--help"]
+        return super().parse_args(ctx, args)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, _COMMANDS))
+        limit = formatter.width - width - 6
+        for heading, names in _SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name.ljust(width), _load(name).get_short_help_str(limit)) for name in names]
+                )
+
+
+def _load(name: str) -> click.Command:
+    module, _, attribute = _COMMANDS[name].partition(":")
+    command: click.Command = getattr(importlib.import_module(f"allsource.cli.{module}"), attribute)
+    return command
 
 
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -81,7 +114,7 @@ class _LazyGroup(click.Group):
 def cli() -> None:
     """Run and operate allsource, a partitioned event store replicated with Raft.
 
-    To try it, run `allsource launch` in an empty directory. Without FILE or --config, commands use the
+    To try it, run `allsource launch` in an empty directory. Without --config, commands use the
     config file in $ALLSOURCE_CONFIG, then ./allsource.yaml, then config/three-nodes.yaml.
     """
 

@@ -27,7 +27,11 @@ from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import Progress
 from allsource.cli.members.report import check_health
 from allsource.cli.numbers import counted
-from allsource.cli.options import check_option
+from allsource.cli.options import (
+    TAG,
+    check_option,
+    json_option,
+)
 from allsource.cli.output import echo, echo_json, echo_table, note, say, to_type
 from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.targets import Target, target_options
@@ -37,6 +41,7 @@ from allsource.client.client import PAGE_EVENTS
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.backends import BACKENDS
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
+from allsource.storage.model.partition import tag_of
 
 GROUPS_S = 2.0
 """How long `status` waits for consumer groups, and for other nodes, without `--timeout`. Short, because
@@ -44,12 +49,11 @@ people run it on unhealthy clusters."""
 PIPE_COLUMNS = 100
 """The width of the owner map when the output is not a terminal."""
 _TYPE = "Event"
-_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 
 
 @click.command()
 @target_options
-@_JSON
+@json_option()
 @click.option(
     "--security",
     is_flag=True,
@@ -181,7 +185,7 @@ Examples:
     is_flag=True,
     help='Append one event per line: {"type": ..., "data": ..., "metadata"?, "id"?}.',
 )
-@_JSON
+@json_option()
 def append(
     target: Target,
     stream: str,
@@ -223,6 +227,8 @@ def append(
         echo_json(_appended(result))
     else:
         say(_appended_line(result))
+    if (tag := tag_of(stream)) and (second := tag_of(" " + stream.partition("}")[2])):
+        note(f"note: only the first pair of braces is a tag, so the tag is {tag!r} and not {second!r}")
     return 0
 
 
@@ -270,7 +276,7 @@ def _appended_line(result: AppendResult) -> str:
 @click.option(
     "--partition", type=click.IntRange(0), help="Read a partition by position instead of a stream."
 )
-@click.option("--tag", help="Read all streams with this {tag}, in tag number order.")
+@click.option("--tag", type=TAG, help="Read all streams with this {tag}, in tag number order.")
 @click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
 @click.option(
     "--from", "from_", type=click.IntRange(1), help="Start at this version, position or tag number."
@@ -278,7 +284,7 @@ def _appended_line(result: AppendResult) -> str:
 @click.option("--limit", type=click.IntRange(1), help="Maximum number of events; all by default.")
 @click.option("--backward", is_flag=True, help="Newest first.")
 @click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@json_option("Print one JSON object per line.")
 def read(
     target: Target,
     stream: str | None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -11,6 +12,10 @@ from allsource.cli.admin import UNREACHABLE, AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import CutSearch, find_cut
 from allsource.cli.loop import run_loop
+from allsource.cli.options import (
+    ShorthandGroup,
+    json_option,
+)
 from allsource.cli.output import echo_json, echo_table, note
 from allsource.cli.targets import Target, target_options
 
@@ -19,33 +24,72 @@ COPY_TIMEOUT_S = 600.0
 """A node first flushes its memory, which takes a while on a slow disk."""
 
 
-@click.command()
-@target_options
-@click.argument("name", required=False)
-@click.option("--remove", is_flag=True, help="Remove the checkpoint NAME instead of creating it.")
-@click.option("--on", "wanted", multiple=True, metavar="ID", help="Only this node; repeatable.")
-@click.option("--json", "as_json", is_flag=True, help="Print the nodes' responses as JSON.")
-def checkpoint(
-    target: Target, name: str | None, remove: bool, wanted: tuple[str, ...], as_json: bool
-) -> int:
-    """Create, list or remove checkpoints (backups).
+def _options(command: Callable[..., Any]) -> Callable[..., Any]:
+    on = click.option("--on", "wanted", multiple=True, metavar="ID", help="Only this node; repeatable.")
+    return target_options(on(json_option("Print the nodes' responses as JSON.")(command)))
 
-    With NAME, every node creates a checkpoint: a copy of its store, taken while it keeps serving. Without
-    NAME, the command lists the checkpoints. A node that does not respond within --timeout is skipped. The
-    exit status is 1 unless every requested node succeeded.
+
+@click.group(cls=ShorthandGroup, no_args_is_help=False)
+def checkpoint() -> None:
+    """Create, list or remove checkpoints on the nodes' disks.
+
+    A checkpoint is a copy of a node's store in `checkpoints/NAME` of its data directory. `allsource verify
+    --data-dir` checks it, and open_repository("rocksdb:///...") reads it. A node cannot start from it.
+
+    `allsource checkpoint NAME` is short for `create NAME`, and `allsource checkpoint` for `list`. A node
+    that does not respond within --timeout is skipped. The exit status is 1 unless every requested node
+    succeeded.
+    """
+
+
+@checkpoint.command()
+@_options
+@click.argument("name")
+def create(name: str, **options: Any) -> int:
+    """Create a checkpoint on every node while it keeps serving.
 
     The command first finds a consistent cut: the state of all partitions at one instant, including
     everything acknowledged before it. Appends pause briefly for this. Each checkpoint stores the cut, and
     `allsource restore` returns to it. If no cut is found, the command warns and still creates the
     checkpoints.
-
-    A checkpoint is stored in `checkpoints/NAME` in the data directory. `allsource verify --data-dir` checks
-    it, and open_repository("rocksdb:///...") reads it. A node cannot start from it. Remove checkpoints that
-    you no longer need: they keep old files on disk, and a node keeps at most `limits.checkpoints_max`.
     """
+    return _run(_Request(name, remove=False), **options)
+
+
+@checkpoint.command("list")
+@_options
+def list_(**options: Any) -> int:
+    """List the checkpoints of every node."""
+    return _run(_LIST, **options)
+
+
+@checkpoint.command("remove")
+@_options
+@click.argument("name")
+def remove_(name: str, **options: Any) -> int:
+    """Remove a checkpoint from every node.
+
+    Checkpoints keep old files on disk, and a node keeps at most `limits.checkpoints_max`.
+    """
+    return _run(_Request(name, remove=True), **options)
+
+
+@click.command()
+@_options
+@click.argument("name", required=False)
+@click.option("--remove", is_flag=True, hidden=True)  # the earlier spelling of the subcommand
+def _shorthand(name: str | None, remove: bool, **options: Any) -> int:
+    """Create the checkpoint NAME, or list the checkpoints."""
     if remove and name is None:
         raise click.UsageError("--remove needs the NAME of a checkpoint")
-    answers, cut = run_loop(_ask(target, _Request(name, remove), wanted))
+    return _run(_Request(name, remove), **options)
+
+
+checkpoint.shorthand = _shorthand
+
+
+def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json: bool) -> int:
+    answers, cut = run_loop(_ask(target, request, wanted))
     if as_json:
         result = {"ok": all(one.ok for one in answers), "nodes": [one.as_json() for one in answers]}
         echo_json(result if cut is None else {**result, "cut": cut.indexes})

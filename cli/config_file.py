@@ -7,8 +7,10 @@ is present cannot be used, the command fails, because the next one describes ano
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 
@@ -21,6 +23,10 @@ SEARCH_ORDER = f"${CONFIG_VARIABLE}, then ./{LOCAL_CONFIG}, then {DEFAULT_CONFIG
 CONFIG_HELP = f"The config file; by default {SEARCH_ORDER}."
 EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+_OPTION = "allsource.config"
+"""The key in a context's `meta` that passes `--config` to the argument FILE."""
 _OMITTED = "\0"
 """Takes the place of an omitted FILE. No real argument can contain this character."""
 
@@ -42,7 +48,7 @@ def find_config(*, example: bool = True) -> Path | None:
     return DEFAULT_CONFIG if example and DEFAULT_CONFIG.exists() else None
 
 
-def require_config(argument: str) -> Path:
+def require_config(argument: str = "--config FILE") -> Path:
     """The default config file. Without one, raises a `UsageError` that suggests passing `argument`."""
     if (found := find_config()) is None:
         raise click.UsageError(
@@ -64,7 +70,7 @@ def given_or_default(context: click.Context, parameter: click.Parameter, given: 
     """A click callback that replaces an omitted config file with the default one."""
     if given is not None or context.resilient_parsing:
         return given
-    return require_config(f"{parameter.opts[0]} FILE" if isinstance(parameter, click.Option) else "FILE")
+    return require_config()
 
 
 class _OptionalFile(click.Path):
@@ -72,14 +78,36 @@ class _OptionalFile(click.Path):
         return None if value == _OMITTED else super().convert(value, param, ctx)
 
 
+def _remember_option(context: click.Context, parameter: click.Parameter, given: Path | None) -> None:
+    context.meta[_OPTION] = given
+
+
+def config_argument(command: _Command, *, has_default: bool = True) -> _Command:
+    """Add `--config FILE` and its short form, the argument `[FILE]`. The command receives either as `file`.
+    If another argument follows, its class must be `FileFirstCommand`. Without `has_default`, `file` is None
+    if the user names none."""
+
+    def choose(context: click.Context, parameter: click.Parameter, argument: Path | None) -> Path | None:
+        option = context.meta.pop(_OPTION, None)
+        if option is not None and argument is not None:
+            raise click.UsageError("pass the config file once: with --config or as FILE")
+        given = option or argument
+        return given_or_default(context, parameter, given) if has_default else given
+
+    file_type = _OptionalFile(exists=True, dir_okay=False, path_type=Path)
+    with_argument = click.argument("file", type=file_type, required=False, callback=choose)(command)
+    return click.option(
+        "--config",
+        type=EXISTING_FILE,
+        is_eager=True,
+        expose_value=False,
+        callback=_remember_option,
+        help=f"{CONFIG_HELP} The argument FILE means the same.",
+    )(with_argument)
+
+
+optional_config_argument = partial(config_argument, has_default=False)
 config_option = click.option("--config", type=EXISTING_FILE, callback=given_or_default, help=CONFIG_HELP)
-config_argument = click.argument(
-    "file",
-    type=_OptionalFile(exists=True, dir_okay=False, path_type=Path),
-    required=False,
-    callback=given_or_default,
-)
-"""The argument `[FILE]`. If another argument follows, the command's class must be `FileFirstCommand`."""
 
 
 class FileFirstCommand(click.Command):
@@ -87,10 +115,10 @@ class FileFirstCommand(click.Command):
     FILE even if it is a name."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        file, name = (one for one in self.params if isinstance(one, click.Argument))
+        file, name = (parameter for parameter in self.params if isinstance(parameter, click.Argument))
         values, _, _ = self.make_parser(ctx).parse_args(list(args))
         first, rest = values.get(file.name or ""), values.get(name.name or "")
-        if isinstance(first, str) and not _is_file(first, rest):
+        if isinstance(first, str) and (isinstance(values.get("config"), str) or not _is_file(first, rest)):
             args = [_OMITTED, *args]
         return super().parse_args(ctx, args)
 

@@ -9,6 +9,9 @@ from pathlib import Path
 import click
 
 from allsource.cli.config_file import config_argument
+from allsource.cli.options import (
+    json_option,
+)
 from allsource.cli.output import echo, echo_json, note
 from allsource.cli.postgres_check import require_driver, schema_fault
 from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
@@ -33,7 +36,7 @@ def config() -> None:
 
 @config.command()
 @config_argument
-@click.option("--json", "as_json", is_flag=True, help="Print errors and warnings as JSON.")
+@json_option("Print errors and warnings as JSON.")
 def check(file: Path, as_json: bool) -> int:
     """Validate a config file.
 

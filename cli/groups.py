@@ -10,7 +10,14 @@ import click
 import msgspec
 
 from allsource.cli.loop import run_loop
-from allsource.cli.output import echo_json, echo_table, require_terminal, say, to_type
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.selection import start_of
 from allsource.client import Client, ConsumerGroup, GroupPartition, GroupState, NotFound, ParkedEvent
@@ -20,8 +27,6 @@ from allsource.storage.model.printable import printable
 from allsource.storage.subscriptions.group_records import newest_type
 
 _T = TypeVar("_T")
-_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
-_YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 @click.group()
@@ -59,7 +64,7 @@ def _say_if_idle(state: GroupState) -> None:
 
 @groups.command("list")
 @target_options
-@_JSON
+@json_option()
 def list_(target: Target, as_json: bool) -> int:
     """List the groups with their state, member count, lag and last error."""
     states = run_loop(_states(target))
@@ -100,7 +105,7 @@ async def states_of_groups(client: Client) -> list[GroupState]:
 @groups.command()
 @target_options
 @click.argument("name")
-@_JSON
+@json_option()
 def show(target: Target, name: str, as_json: bool) -> int:
     """Show a group's filter, its failures, and each partition's member, position and lag."""
     state = _ask(target, name, lambda group: group.state())
@@ -108,17 +113,33 @@ def show(target: Target, name: str, as_json: bool) -> int:
         echo_json(_as_json(state))
         return 0
     say(f"group {state.name}: {state.status}, {_lag_of(state)} event{'s' * (state.lag != 1)} behind")
-    rows = [
-        [str(one.partition), one.member or "-", f"{one.position:,}", f"{one.newest:,}", _lag_of(one)]
-        for one in state.partitions
-    ]
-    echo_table("", ("partition", "member", "handled up to", "newest", "behind"), rows)
+    _echo_positions(state.partitions)
     say(f"filter: {state.filter or 'not stored yet'}")
     for failure in state.failures:
         say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
         if failure.position:
             command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))
             say(f"  fix the handler, or skip the event with `{command}`")
+    return 0
+
+
+def _echo_positions(partitions: Sequence[GroupPartition]) -> None:
+    rows = [
+        [str(part.partition), part.member or "-", f"{part.position:,}", f"{part.newest:,}", _lag_of(part)]
+        for part in partitions
+    ]
+    echo_table("", ("partition", "member", "handled up to", "newest", "behind"), rows)
+
+
+def _preview(target: Target, name: str, outcome: str, partition: int | None = None) -> int:
+    """Show the positions that a change would affect."""
+    partitions = _ask(target, name, lambda group: group.state()).partitions
+    affected = [part for part in partitions if partition in (None, part.partition)]
+    if not affected:
+        raise click.UsageError(f"there is no partition {partition}; the last is {len(partitions) - 1}")
+    say(f"these positions of group {name} would {outcome}:")
+    _echo_positions(affected)
+    say(NOTHING_CHANGED)
     return 0
 
 
@@ -180,14 +201,15 @@ def resume(target: Target, name: str) -> int:
     help="The new position. A date, or a time without a zone, is in UTC.",
 )
 @click.option("--partition", type=click.IntRange(0), help="Only this partition; all by default.")
-@_YES
-def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) -> int:
+@dry_run_option("the positions that would be moved")
+@yes_option
+def reset(target: Target, name: str, to: str, partition: int | None, dry_run: bool, yes: bool) -> int:
     """Move a group's position to repeat or skip events."""
     start = start_of(to, "--to")
+    if dry_run:
+        return _preview(target, name, f"be reset to {to}", partition)
     if not yes:
-        require_terminal("pass --yes to proceed")
-        question = f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events"
-        click.confirm(question, abort=True, err=True)
+        confirm(f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events")
     _ask(target, name, lambda group: group.reset(start, partition))
     say(f"group {name} was reset to {to}{'' if partition is None else f' in partition {partition}'}")
     return 0
@@ -239,7 +261,7 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
 @groups.command()
 @target_options
 @click.argument("name")
-@_JSON
+@json_option()
 def parked(target: Target, name: str, as_json: bool) -> int:
     """List parked (dead-lettered) events and their errors."""
     events = _ask(target, name, lambda group: group.parked())
@@ -278,15 +300,17 @@ def replay(target: Target, name: str, stream: str) -> int:
 @groups.command()
 @target_options
 @click.argument("name")
-@_YES
-def delete(target: Target, name: str, yes: bool) -> int:
+@dry_run_option("the positions that would be deleted")
+@yes_option
+def delete(target: Target, name: str, dry_run: bool, yes: bool) -> int:
     """Delete a group's positions.
 
     Members that join later start as a new group.
     """
+    if dry_run:
+        return _preview(target, name, "be deleted")
     if not yes:
-        require_terminal("pass --yes to proceed")
-        click.confirm(f"Delete group {printable(name)} and its positions?", abort=True, err=True)
+        confirm(f"Delete group {printable(name)} and its positions?")
 
     async def change(group: ConsumerGroup) -> tuple[GroupState, bool]:
         before = await group.state(), await group.has_table()

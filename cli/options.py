@@ -1,12 +1,150 @@
-"""The options that several commands share, so that each has one spelling and one meaning."""
+"""The conventions of the command line, so that each idea has one spelling in every command.
+
+- A command that reads a config file takes `--config` (`config_file`, `targets`).
+- A command that asks before a change takes `--yes` to skip the question, and `--dry-run` to stop before it.
+- `--json` prints the result for programs.
+- A word that looks like a subcommand never becomes the name of something that a command creates.
+- A prefix or a tag is literal, and the user is told when it looks like a pattern.
+
+`tests/cli/test_cli_design.py` checks them for every command.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
 import click
 
+from allsource.cli.output import note, require_terminal
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+QUERY_WORDS = frozenset({"help", "info", "list", "ls", "show", "status"})
+ACTION_WORDS = frozenset(
+    {"add", "check", "create", "delete", "describe", "get", "prune", "remove", "restore", "rm", "verify"}
+)
+"""With `QUERY_WORDS`, what a user may guess to be a subcommand."""
+
+
+class RenamedOption(click.Option):
+    """An option whose help shows only its first name. The others are the spellings of earlier releases."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        every_name, self.opts = self.opts, self.opts[:1]
+        try:
+            return super().get_help_record(ctx)
+        finally:
+            self.opts = every_name
+
+
+def dry_run_option(shows: str, *old_names: str) -> Callable[[_Command], _Command]:
+    """`--dry-run`. `shows` is the object of "Show" in its help."""
+    text = f"Show {shows}, and change nothing."
+    return click.option("--dry-run", *old_names, "dry_run", cls=RenamedOption, is_flag=True, help=text)
+
+
+def json_option(text: str = "Print JSON instead of text.") -> Callable[[_Command], _Command]:
+    """`--json`, which the command receives as `as_json`."""
+    return click.option("--json", "as_json", is_flag=True, help=text)
+
+
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 check_option = click.option(
     "--check",
     is_flag=True,
     help="Exit with status 1 if some partition accepts no writes, and with 3 if all do but a node is down,"
     " damaged or nearly full.",
 )
+
+NOTHING_CHANGED = "dry run: nothing was changed"
+
+
+def confirm(question: str) -> None:
+    """Ask before a change. Raises `Abort` unless the user agrees, and `UsageError` without a terminal."""
+    require_terminal("pass --yes to proceed, or --dry-run to change nothing")
+    click.confirm(question, abort=True, err=True)
+
+
+class LiteralName(click.types.StringParamType):
+    """A prefix or a tag. Grants write a prefix as `order-*`, but a stream id may contain `*`, so here it
+    only matches itself."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        text = str(value)
+        if "*" in text:
+            start = text.partition("*")[0]
+            hint = f"; did you mean the prefix {start!r}?" if start and self is PREFIX else ""
+            note(f"allsource: warning: a {self.name} has no wildcards, so `*` in {text!r} is literal{hint}")
+        return text
+
+
+PREFIX, TAG = LiteralName("prefix"), LiteralName("tag")
+
+
+class NewPath(click.Path):
+    """A path that a command creates. `allsource export status` is a question rather than a file name."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value in QUERY_WORDS:
+            self.fail(
+                f"{value!r} is not a subcommand; see --help. To create it, write ./{value}", param, ctx
+            )
+        return super().convert(value, param, ctx)
+
+
+class ShorthandGroup(click.Group):
+    """A group whose subcommand `create` may be omitted, as in `allsource backup DEST`. Options may precede
+    the subcommand."""
+
+    shorthand: click.Command
+    """Parses and runs a command line that names no subcommand."""
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        index = self._first_word(args)
+        if index is None:
+            if {"-h", "--help"}.intersection(args) or (not args and self.no_args_is_help):
+                return super().make_context(info_name, ["--help"] if args else [], parent, **extra)
+        elif not self._has_shorthand_option(args):
+            word, others = args[index], [*args[:index], *args[index + 1 :]]
+            if word == "help":
+                return super().make_context(info_name, ["--help"], parent, **extra)
+            if word in self.commands:
+                return super().make_context(info_name, [word, *others], parent, **extra)
+            if word in QUERY_WORDS | ACTION_WORDS:
+                raise click.UsageError(
+                    f"`allsource {self.name}` has no subcommand {word!r}; it has"
+                    f" {', '.join(sorted(self.commands))}. If that is the name, run"
+                    f" `allsource {self.name} create {word}`"
+                )
+        return self.shorthand.make_context(info_name, args, parent, **extra)
+
+    def _first_word(self, args: Sequence[str]) -> int | None:
+        """The index of the first argument before `--` that is neither an option nor an option's value."""
+        options = _options_of(self.shorthand, *self.commands.values())
+        is_value = False
+        for index, argument in enumerate(args):
+            if is_value:
+                is_value = False
+            elif argument == "--":
+                break
+            elif not argument.startswith("-"):
+                return index
+            else:
+                is_value = argument in options and not options[argument].is_flag
+        return None
+
+    def _has_shorthand_option(self, args: Sequence[str]) -> bool:
+        """Whether an option of no subcommand settles the meaning, as in `checkpoint list --remove`."""
+        own = _options_of(self.shorthand).keys() - _options_of(*self.commands.values()).keys()
+        return not own.isdisjoint(args)
+
+
+def _options_of(*commands: click.Command) -> dict[str, click.Option]:
+    options = [each for command in commands for each in command.params if isinstance(each, click.Option)]
+    return {name: option for option in options for name in option.opts}

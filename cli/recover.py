@@ -27,6 +27,13 @@ import click
 
 from allsource.cli.config_file import config_argument
 from allsource.cli.legacy_data_dir import reject_misplaced_data
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cli.postgres_check import require_platform
 from allsource.cluster.consensus.quorum import has_majority
@@ -79,10 +86,11 @@ Stop all remaining nodes and compare their tables. Recover each partition on the
     help="Nodes whose data is permanently lost, or `none`. Required to recover the cluster map's"
     " partition.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--json", "as_json", is_flag=True, help="Print this node's replicas as JSON; change nothing.")
+@dry_run_option("this node's replicas and what --partitions would recover")
+@yes_option
+@json_option("Print this node's replicas as JSON; change nothing.")
 def unsafe_recover(
-    file: Path, node_id: str, given: str | None, lost: str | None, yes: bool, as_json: bool
+    file: Path, node_id: str, given: str | None, lost: str | None, dry_run: bool, yes: bool, as_json: bool
 ) -> int:
     """Recover partitions that have lost their quorum.
 
@@ -110,9 +118,14 @@ def unsafe_recover(
         _show(node_id, kept, newest)
         gone = [] if lost is None else _lost(settings, newest, node_id, lost)
         empty = _empty(newest, node_id, copies, [*gone, *_declared_lost(storage, newest)])
-        chosen = _chosen(kept, empty, given, sure=yes)
-        if not chosen:
+        chosen = [] if dry_run and given is None else _chosen(kept, empty, given)
+        names = _listed(_numbers(chosen))
+        if dry_run:
+            say(f"partition {names} would be recovered; {NOTHING_CHANGED}" if chosen else NOTHING_CHANGED)
+        if dry_run or not chosen:
             return 0
+        if not yes:
+            confirm(f"Recover partition {names} and discard the events that only other nodes stored?")
         with_map = any(one.state.partition == newest.control for one in chosen)
         if with_map and lost is None:
             gone = _lost(settings, newest, node_id, _ask_for_lost())
@@ -240,7 +253,7 @@ def _show(node_id: str, kept: Sequence[_LocalReplica], newest: ClusterMap) -> No
 
 
 def _chosen(
-    kept: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None, *, sure: bool
+    kept: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None
 ) -> list[_LocalReplica]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
     if given is None:
@@ -273,14 +286,6 @@ def _chosen(
         )
     if blank := _numbers(one for one in chosen if not one.state.last_index):
         note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
-    if chosen and not sure:
-        require_terminal("pass --yes to proceed")
-        names = _listed(_numbers(chosen))
-        click.confirm(
-            f"Recover partition {names} and discard the events that only other nodes stored?",
-            abort=True,
-            err=True,
-        )
     return chosen
 
 

@@ -21,6 +21,9 @@ from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
 from allsource.cli.numbers import counted, ranges
+from allsource.cli.options import (
+    json_option,
+)
 from allsource.cli.output import echo_json, note, say, shown, to_type
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
@@ -55,6 +58,7 @@ class _Source(click.Path):
     type=_Source(exists=True, file_okay=False, path_type=Path),
 )
 @click.option(
+    "--config",
     "--into",
     "file",
     type=EXISTING_FILE,
@@ -88,7 +92,7 @@ class _Source(click.Path):
     help="Also restore the checkpoints' events after the consistent cut. The partitions then end at"
     " different times.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+@json_option()
 def restore(
     checkpoints: tuple[Path | str, ...],
     file: Path,
@@ -112,9 +116,9 @@ def restore(
     Retention policies are suspended until `allsource retention resume`. Events that retention deleted after
     the restored point stay deleted unless you pass --undelete. The command lists the missing versions.
 
-    The new data directories must be empty or missing. The new cluster has its own id and the nodes listed
-    in FILE. The number of nodes can change; the number of partitions cannot. To keep using certificates,
-    users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster as usual.
+    The new data directories must be empty or missing. The new cluster has its own id and the nodes of its
+    config file. The number of nodes can change; the number of partitions cannot. To keep using
+    certificates, users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster.
     """
     require_rocksdb()
     from allsource.cli.backup.restoring import BackupRestore

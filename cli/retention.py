@@ -16,7 +16,15 @@ from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import counted
-from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    PREFIX,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import UP
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
@@ -50,16 +58,15 @@ def retention() -> None:
     """List and change the policies that delete old events."""
 
 
-_DRY_RUN = click.option("--dry-run", is_flag=True, help="Show what would be deleted, and change nothing.")
-_YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+_DRY_RUN = dry_run_option("what would be deleted")
 
 
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         _DRY_RUN,
-        _YES,
-        click.option("--prefix", "named", metavar="PREFIX", help="The same as the argument."),
-        click.argument("prefix", required=False),
+        yes_option,
+        click.option("--prefix", "named", type=PREFIX, help="The same as the argument."),
+        click.argument("prefix", type=PREFIX, required=False),
         target_options,
     ):
         command = option(command)
@@ -68,7 +75,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @retention.command("list")
 @target_options
-@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+@json_option()
 def list_(target: Target, as_json: bool) -> int:
     """List the policies."""
     policies, suspended, _ = run_loop(_read(target))
@@ -168,7 +175,7 @@ def remove(target: Target, prefix: str | None, named: str | None, yes: bool, dry
 
 @retention.command()
 @target_options
-@_YES
+@yes_option
 @_DRY_RUN
 def resume(target: Target, yes: bool, dry_run: bool) -> int:
     """Resume the policies that a restore has suspended.
@@ -219,14 +226,11 @@ def _change(
             raise
         note(error.message)
     if dry_run:
-        say("dry run: nothing was changed")
+        say(NOTHING_CHANGED)
         return False
     if asks:
-        require_terminal("pass --yes to proceed")
         question = "Delete these events, and later ones as they expire?"
-        click.confirm(
-            "Store the change?" if old.suspended and new is not None else question, abort=True, err=True
-        )
+        confirm("Store the change?" if old.suspended and new is not None else question)
 
     async def store() -> None:
         async with target.connect() as client:

@@ -13,6 +13,10 @@ import click
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
+from allsource.cli.options import (
+    dry_run_option,
+    json_option,
+)
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
 
@@ -31,8 +35,8 @@ ATTEMPTS = 3
 @target_options
 @click.option("--wait", is_flag=True, help="Wait until every node has finished, and report what is left.")
 @click.option("--yes", is_flag=True, hidden=True)  # as for the commands that delete; there is no prompt
-@click.option("--dry-run", is_flag=True, help="Show the state of each node, and start nothing.")
-@click.option("--json", "as_json", is_flag=True, help="Print the nodes' reports as JSON.")
+@dry_run_option("the state of each node")
+@json_option("Print the nodes' reports as JSON.")
 def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool) -> int:
     """Remove deleted and erased data from the nodes' files.
 
@@ -63,7 +67,7 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
             say(f"the checkpoint {one['name']} on {one['node']} may still hold deleted data: {one['path']}")
     if wait:
         if checkpoints:
-            say("remove a checkpoint with `allsource checkpoint NAME --remove`")
+            say("remove a checkpoint with `allsource checkpoint remove NAME`")
         if has_problems:
             say("the scavenge is incomplete; run it again when these problems are solved")
         if ok:

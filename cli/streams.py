@@ -5,7 +5,13 @@ from __future__ import annotations
 import click
 
 from allsource.cli.loop import run_loop
-from allsource.cli.output import echo, echo_json
+from allsource.cli.options import (
+    ACTION_WORDS,
+    PREFIX,
+    QUERY_WORDS,
+    json_option,
+)
+from allsource.cli.output import echo, echo_json, note
 from allsource.cli.targets import Target, target_options
 from allsource.client.arguments import Consistency
 from allsource.storage.model.answers import StreamInfo
@@ -17,12 +23,12 @@ _PAGE = 1000
 
 @click.command()
 @target_options
-@click.argument("prefix", default="")
+@click.argument("prefix", type=PREFIX, default="")
 @click.option("--after", default="", help="Start after this stream name, which need not exist.")
 @click.option("--limit", type=click.IntRange(1), help="Maximum number of streams; all by default.")
 @click.option("--partition", type=click.IntRange(0), help="Only streams in this partition.")
 @click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@json_option("Print one JSON object per line.")
 def streams(
     target: Target,
     prefix: str,
@@ -37,7 +43,10 @@ def streams(
     With PREFIX, lists only the streams whose names start with it. Each line shows a stream's version, the
     time of its newest event, and its name. If earlier events were deleted, the first version follows.
     """
-    run_loop(_list(target, prefix, after, limit, partition, "local" if local else "linearizable", as_json))
+    consistency: Consistency = "local" if local else "linearizable"
+    count = run_loop(_list(target, prefix, after, limit, partition, consistency, as_json))
+    if not count and prefix in QUERY_WORDS | ACTION_WORDS:
+        note(f"no stream begins with {prefix!r}, which is not a subcommand; `allsource streams` lists all")
     return 0
 
 
@@ -49,20 +58,22 @@ async def _list(
     partition: int | None,
     consistency: Consistency,
     as_json: bool,
-) -> None:
-    left = limit
+) -> int:
+    """Print the streams, and return their number."""
+    count = 0
     async with target.connect() as client:
-        while left is None or left > 0:
-            most = _PAGE if left is None else min(left, _PAGE)
-            found = await client.list_streams(
-                partition=partition, prefix=prefix, after=after, limit=most, consistency=consistency
+        while limit is None or count < limit:
+            page_size = _PAGE if limit is None else min(limit - count, _PAGE)
+            infos = await client.list_streams(
+                partition=partition, prefix=prefix, after=after, limit=page_size, consistency=consistency
             )
-            for info in found:
+            for info in infos:
                 _show(info, as_json)
-            if len(found) < most:
-                return
-            after = found[-1].stream
-            left = None if left is None else left - len(found)
+            count += len(infos)
+            if len(infos) < page_size:
+                break
+            after = infos[-1].stream
+    return count
 
 
 def _show(info: StreamInfo, as_json: bool) -> None:

@@ -39,16 +39,19 @@ class Duration(click.FloatRange):
     """A duration option: seconds, or a number with a unit, such as `500ms` or `2m`. Unlike click's range,
     it rejects `nan`."""
 
+    def __init__(self, low: float, high: float | None = None, *, unit_s: float = 1.0) -> None:
+        """`unit_s` is the unit of the bounds, of the result, and of a number that the user gives alone."""
+        super().__init__(low, high)
+        self._unit_s = unit_s
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if found := _WITH_UNIT.fullmatch(str(value).strip()):
             amount, unit = float(found[1]), found[2]
-            value = amount / 1000 if unit == "ms" else amount * _SECONDS[unit[0]]
+            value = (amount / 1000 if unit == "ms" else amount * _SECONDS[unit[0]]) / self._unit_s
         try:
             float(value)
         except ValueError:
-            self.fail(
-                f"{value!r} is not a number of seconds, or a duration like 500ms, 1.5s or 2m.", param, ctx
-            )
+            self.fail(f"{value!r} is not a number, or a duration like 500ms, 1.5s or 2m.", param, ctx)
         number: float = super().convert(value, param, ctx)
         if isnan(number):
             self.fail(f"{value} is not a number.", param, ctx)

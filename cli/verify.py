@@ -16,8 +16,11 @@ import click
 from rich.console import Console
 from rich.progress import Progress
 
-from allsource.cli.config_file import require_config
+from allsource.cli.config_file import optional_config_argument, require_config
 from allsource.cli.legacy_data_dir import reject_misplaced_data
+from allsource.cli.options import (
+    json_option,
+)
 from allsource.cli.output import echo_json, say, to_type
 from allsource.cli.postgres_check import require_platform
 from allsource.config.load import load_settings
@@ -34,15 +37,14 @@ from allsource.storage.platform import require_rocksdb
 FAULTS_SHOWN = 20
 """How many faults per partition are printed; the rest are only counted."""
 
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 
 
 @click.command()
-@click.argument("file", type=_FILE, required=False)
+@optional_config_argument
 @click.option("--id", "node_id", help="The node of FILE to check; it must be stopped.")
 @click.option("--data-dir", type=_DIRECTORY, help="A RocksDB data directory or checkpoint to check.")
-@click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
+@json_option()
 def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_json: bool) -> int:
     """Check stored data for corruption.
 
@@ -53,7 +55,7 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
     stopped node or a closed repository.
     """
     if file is None and data_dir is None and node_id is not None:
-        file = require_config("FILE")
+        file = require_config()
     if (file is None) == (data_dir is None) or (file is None) != (node_id is None):
         raise click.UsageError("specify either FILE and --id NODE, or --data-dir PATH")
     if data_dir is not None:

@@ -117,7 +117,7 @@ async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path:
 
 
 SAID = {
-    "allsource cluster apply config/three-nodes.yaml --plan": "24 replicas to create",
+    "allsource cluster apply config/three-nodes.yaml --dry-run": "24 replicas to create",
     "allsource cluster status": "4 members",
     "allsource import events.jsonl.zst": "0 events imported",
     "allsource drill stop-node --rounds 1": "PASSED: 1 round of stop-node on 3 nodes with rocksdb",

@@ -2,39 +2,43 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import click
 
+from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.backup.archive import Archive, Remains
 from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
-from allsource.cli.output import echo_json, echo_table, note, require_terminal, say
+from allsource.cli.numbers import counted, duration
+from allsource.cli.options import (
+    ShorthandGroup,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
-_as_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+_AGE_METRIC = re.compile(rb"^allsource_backup_age_seconds(?:\{.*\})? ([0-9][0-9.e+-]*)$", re.MULTILINE)
+"""Does not match NaN, which means that the node knows of no backup."""
 _TO_REMOVE_IT = (
     "To remove it, run `allsource scavenge --wait`, take a backup with --full, and prune the others"
 )
 
 
-class _CreateByDefault(click.Group):
-    """Runs `create` unless the first argument names a subcommand."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args and args[0] not in (*self.commands, *ctx.help_option_names):
-            args = ["create", *args]
-        return super().parse_args(ctx, args)
-
-
-@click.group(cls=_CreateByDefault)
+@click.group(cls=ShorthandGroup)
 def backup() -> None:
     """Back up a running cluster to a directory or to S3.
 
@@ -49,7 +53,7 @@ def backup() -> None:
 @target_options
 @_destination
 @click.option("--full", is_flag=True, help="Copy everything again, and depend on no earlier backup.")
-@_as_json
+@json_option()
 def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
     """Take a backup while the cluster serves.
 
@@ -71,7 +75,7 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
         echo_json({**facts, **copied, "may_hold_deleted": may_hold_deleted})
     else:
         say(
-            f"backup {facts['id']} is complete: {_count(facts['positions'], 'position')},"
+            f"backup {facts['id']} is complete: {counted(facts['positions'], 'position')},"
             f" {_mib(facts['size_bytes'])} MiB in {destination}, of which {_mib(taken.copied_bytes)} MiB"
             " were copied now"
         )
@@ -80,9 +84,53 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
     return 0
 
 
+backup.shorthand = create
+
+
+@backup.command()
+@target_options
+@json_option()
+def status(target: Target, as_json: bool) -> int:
+    """Show the age of the cluster's newest backup.
+
+    The nodes remember each complete backup, but not its DEST; `allsource backup list DEST` shows what a
+    destination holds now. The command needs the role `ops`, or the cluster secret in the config file.
+    """
+    age_s, failures = run_loop(_newest_backup_age(target))
+    if as_json:
+        echo_json({"age_s": age_s, "failures": failures})
+        return 0
+    say("the nodes know of no backup" if age_s is None else f"the newest backup is {duration(age_s)} old")
+    for node, reason in failures.items():
+        note(f"{node} may know of a newer backup: {reason}")
+    return 0
+
+
+async def _newest_backup_age(target: Target) -> tuple[float | None, dict[str, str]]:
+    """The lowest age that a node reports, since one that was down has missed a backup, and by node why it
+    reports none. Raises `ClickException` if every node fails."""
+    async with target.connect() as client:
+        cluster = ClusterStatus.read(await client.cluster())
+    ages: list[float] = []
+    errors: dict[str, AdminError] = {}
+
+    async def ask(node: str, address: str) -> None:
+        try:
+            ages.extend(map(float, _AGE_METRIC.findall(await admin.request("GET", address, "/metrics"))))
+        except AdminError as error:
+            errors[node] = error
+
+    async with AdminClient(target.web, target.timeout_s, cluster.founding_id) as admin:
+        await asyncio.gather(*(ask(node.id, node.http_address) for node in cluster.nodes))
+    if len(errors) == len(cluster.nodes):
+        reasons = "; ".join(f"{node}: {error.message}" for node, error in errors.items())
+        raise click.ClickException(f"no node reports the age of its newest backup ({reasons})")
+    return min(ages, default=None), {node: error.message for node, error in sorted(errors.items())}
+
+
 @backup.command("list")
 @_destination
-@_as_json
+@json_option()
 def list_backups(destination: str, as_json: bool) -> int:
     """List the backups in DEST, oldest first.
 
@@ -113,7 +161,7 @@ def list_backups(destination: str, as_json: bool) -> int:
 @backup.command()
 @_destination
 @click.option("--backup", "wanted", metavar="ID", help="Verify only this backup.")
-@_as_json
+@json_option()
 def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     """Read every file of the backups in DEST, and check it.
 
@@ -160,9 +208,9 @@ def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None
     callback=microseconds_of,
     help="Exit with status 1 if the kept backups may hold data that was deleted before this time.",
 )
-@click.option("--dry-run", is_flag=True, help="Show what would be removed, and remove nothing.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@_as_json
+@dry_run_option("what would be removed")
+@yes_option
+@json_option()
 def prune(
     destination: str, keep: int, before_us: int | None, dry_run: bool, yes: bool, as_json: bool
 ) -> int:
@@ -177,15 +225,14 @@ def prune(
 
     def summary() -> str:
         return (
-            f"{len(plan.backups)} complete and {len(plan.unfinished)} unfinished backups, and"
-            f" {len(plan.files):,} files with {_mib(sum(plan.files.values()))} MiB"
+            f"{len(plan.backups)} complete and {counted(len(plan.unfinished), 'unfinished backup')}, and"
+            f" {counted(len(plan.files), 'file')} with {_mib(sum(plan.files.values()))} MiB"
         )
 
     if any(plan) and not dry_run:
         if not yes:
             note(f"this removes {summary()}")
-            require_terminal("pass --yes to proceed")
-            click.confirm("Remove them?", abort=True, err=True)
+            confirm("Remove them?")
         plan = archive.prune(plan)
     remains = archive.remains(plan)
     if as_json:
@@ -238,10 +285,6 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
 def _row(facts: dict[str, Any]) -> list[str]:
     names = [facts.get(key) or "" for key in ("id", "state", "taken", "cluster", "chain")]
     return [*names, f"{facts.get('positions', 0):,}", _mib(facts.get("size_bytes", 0))]
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _mib(size: int) -> str:

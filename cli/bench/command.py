@@ -75,7 +75,7 @@ _T = TypeVar("_T")
 )
 @click.option(
     "--minutes",
-    type=Duration(0.01),
+    type=Duration(0.01, unit_s=60),
     default=30.0,
     show_default=True,
     help="Time limit for filling the cluster with --grow.",

@@ -16,7 +16,14 @@ import click
 from allsource.cli.certs.places import Side, places_of, proposed_places
 from allsource.cli.certs.report import findings_json, show_done, show_findings
 from allsource.cli.config_file import FileFirstCommand, config_argument
-from allsource.cli.output import echo, echo_json, require_terminal, say, shown
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo, echo_json, say, shown
 from allsource.config.values import Host, Name
 
 _SIDE = click.argument("side", type=click.Choice(["nodes", "clients"]))
@@ -166,8 +173,9 @@ def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
 @config_argument
 @_SIDE
 @_AUTHORITY
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) -> int:
+@dry_run_option("the CAs that would be dropped")
+@yes_option
+def drop_authority(file: Path, side: Side, authorities: Path | None, dry_run: bool, yes: bool) -> int:
     """Finish a CA rotation: trust only the newest CA.
 
     Afterwards, nodes reject certificates signed by an older CA.
@@ -181,9 +189,11 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) 
         return 0
     for one in old:
         say(f"To be dropped: {one.subject.rfc4514_string()}, until {one.not_valid_after_utc:%Y-%m-%d}")
+    if dry_run:
+        say(NOTHING_CHANGED)
+        return 0
     if not yes:
-        require_terminal("pass --yes to proceed")
-        click.confirm(f"Do all {side} now use a certificate from the newest CA?", abort=True, err=True)
+        confirm(f"Do all {side} now use a certificate from the newest CA?")
     show_done(drop(places, side))
     return 0
 
@@ -191,7 +201,7 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) 
 @certs.command()
 @config_argument
 @click.option("--id", "ids", multiple=True, metavar="ID", help="Only this node's files; repeatable.")
-@click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
+@json_option()
 def check(file: Path, ids: tuple[str, ...], as_json: bool) -> int:
     """Check certificates and suggest fixes.
 

@@ -28,6 +28,9 @@ from allsource.cli.drill.timeline import Timeline, watch_leaders
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
+from allsource.cli.options import (
+    json_option,
+)
 from allsource.cli.output import echo_json, note, say
 from allsource.cli.targets import Duration, connect
 from allsource.config.backends import BACKENDS
@@ -94,7 +97,7 @@ _OPTIONS = (
     click.option(
         "--within",
         "within_ms",
-        type=Duration(0),
+        type=Duration(0, unit_s=0.001),
         metavar="MS",
         help="Fail if a partition accepts no writes for longer than this.",
     ),
@@ -105,7 +108,7 @@ _OPTIONS = (
         metavar="FILE.html",
         help="Also write the report as one self-contained HTML page, with a timeline and latency charts.",
     ),
-    click.option("--json", "as_json", is_flag=True, help="Print the report as JSON."),
+    json_option(),
 )
 
 

@@ -9,6 +9,7 @@ import click
 from allsource.cli.init.files import create
 from allsource.cli.init.plan import DEFAULT_NAME, DEFAULT_NODES, hosts_plan, local_plan, parse_hosts
 from allsource.cli.init.steps import next_steps
+from allsource.cli.options import NewPath
 from allsource.cli.output import our_command, say
 from allsource.config.schema import NODES_MAX
 from allsource.config.values import Name
@@ -31,7 +32,7 @@ def _name(_context: click.Context, _parameter: click.Parameter, text: str | None
 
 
 @click.command()
-@click.argument("directory", metavar="[DIR]", default=".", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("directory", metavar="[DIR]", default=".", type=NewPath(file_okay=False, path_type=Path))
 @click.option(
     "--nodes",
     "count",

@@ -13,13 +13,16 @@ from pathlib import Path
 
 import click
 
-from allsource.cli.config_file import EXISTING_FILE
+from allsource.cli.config_file import optional_config_argument
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.init.files import found_or_created_config
 from allsource.cli.launch.lines import JsonDisplay, PlainDisplay, all_exited_message
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Display, Supervisor
 from allsource.cli.launch.watch import watch
 from allsource.cli.legacy_data_dir import reject_misplaced_data
+from allsource.cli.options import (
+    json_option,
+)
 from allsource.cli.output import note, to_type
 from allsource.cli.postgres_check import require_driver
 from allsource.cli.targets import connect
@@ -48,9 +51,9 @@ DEMO_HELP = (
 
 
 @click.command()
-@click.argument("file", type=EXISTING_FILE, required=False)
+@optional_config_argument
 @click.option("--restart", is_flag=True, help=RESTART_HELP)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line for each occurrence.")
+@json_option("Print one JSON object per line for each occurrence.")
 @click.option("--demo", is_flag=True, help=DEMO_HELP)
 def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) -> int:
     """Run every node of FILE on this machine until Ctrl-C.

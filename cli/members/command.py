@@ -22,8 +22,14 @@ from allsource.cli.members.report import (
     status_json,
 )
 from allsource.cli.members.screen import show, watch
-from allsource.cli.options import check_option
-from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
+from allsource.cli.options import (
+    check_option,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
@@ -49,12 +55,10 @@ def cluster() -> None:
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that all membership changes share."""
     for option in (
-        click.option(
-            "--json", "as_json", is_flag=True, help="Print the plan as JSON. Changes nothing without --yes."
-        ),
+        json_option("Print the plan as JSON. Changes nothing without --yes."),
         click.option("--no-wait", is_flag=True, help="Exit as soon as the change is committed."),
-        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
-        click.option("--plan", "only_plan", is_flag=True, help="Show the plan and change nothing."),
+        yes_option,
+        dry_run_option("the plan", "--plan"),
     ):
         command = option(command)
     return command
@@ -137,7 +141,7 @@ def replace(node: str, config: Path, **how: bool) -> int:
 @cluster.command()
 @config_option
 @click.option("--watch", "watching", is_flag=True, help="Keep updating the display until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+@json_option()
 @check_option
 def status(config: Path, watching: bool, as_json: bool, check: bool) -> int:
     """Show members, replica moves and missing replicas."""
@@ -180,7 +184,7 @@ class _Change:
         as_json: bool,
         no_wait: bool,
         yes: bool,
-        only_plan: bool,
+        dry_run: bool,
         allow_empty: bool = False,
     ) -> None:
         """`file` is the config file. `make` predicts the map after `request`, from the current map and the
@@ -188,7 +192,7 @@ class _Change:
         self.file, self.settings = file, load_settings(file, as_client=True)
         self.name, self.request, self.make = name, request, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
-        self.only_plan = only_plan or (as_json and not yes)  # a program cannot answer a prompt
+        self.dry_run = dry_run or (as_json and not yes)  # a program cannot answer a prompt
         self.allow_empty = allow_empty
         self.plan: _Plan
         """The newest plan."""
@@ -215,7 +219,7 @@ def _run(change: _Change) -> int:
         _review(change, plan)
         if not plan.has_changes and change.name == "apply":
             _check_holds_data(change, plan)
-        if change.only_plan:
+        if change.dry_run:
             return 0
         version = _commit(change, plan)
     finally:
@@ -297,7 +301,7 @@ def _commit(change: _Change, approved: _Plan) -> int:
         if not plan.has_changes:
             return plan.before.version
         if needs_approval:
-            _ask()  # outside the event loop, where Ctrl-C would wait for the answer
+            confirm("Apply this change?")  # outside the event loop, where Ctrl-C would wait for the answer
             approved, needs_approval = plan, False
         try:
             return run_loop(_make(change, plan.before))
@@ -331,11 +335,8 @@ def _show(planned: Planned, *, has_changes: bool) -> None:
     if planned.plan.addresses:
         echo_table("address changes", ADDRESS_COLUMNS, planned.address_rows())
     say(planned.summary())
-
-
-def _ask() -> None:
-    require_terminal("pass --yes to apply the change, or --plan to only show it")
-    click.confirm("Apply this change?", abort=True, err=True)
+    for warning in planned.warnings():
+        say(f"warning: {warning}")
 
 
 async def _wait(change: _Change, version: int) -> None:

@@ -9,7 +9,7 @@ import click
 
 from allsource.cli.control.status import ClusterStatus, MoveStatus
 from allsource.cli.members.progress import Progress, listening
-from allsource.cli.numbers import duration, ranges, size
+from allsource.cli.numbers import counted, duration, ranges, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
@@ -65,17 +65,37 @@ class Planned(NamedTuple):
 
     def summary(self) -> str:
         """Describe how much is copied and how long it will take."""
-        count, fewest = len(self.plan.moves), min(map(len, self.after.replicas[:-1]))
-        text = f"{count} {'replica' if count == 1 else 'replicas'} to create" if count else ""
+        count, fewest = len(self.plan.moves), self._fewest_replicas
+        text = f"{counted(count, 'replica')} to create" if count else ""
         if count and self.bytes:
             text += (
                 f", about {size(self.bytes)}: roughly {duration(max(1.0, self.seconds))} at up to"
                 f" {size(self.bytes_per_s)}/s from each node"
             )
         if fewest < self.after.replication_factor:
-            text += f"{'; ' if text else ''}each partition will have {fewest} replicas, not"
+            text += f"{'; ' if text else ''}each partition will have {counted(fewest, 'replica')}, not"
             text += f" {self.after.replication_factor}"
         return text or "nothing has to be copied"
+
+    @property
+    def _fewest_replicas(self) -> int:
+        return min(map(len, self.after.replicas[:-1]))
+
+    @property
+    def failures_survived(self) -> int:
+        """How many arbitrary nodes can fail after the change while every partition keeps a quorum."""
+        return (self._fewest_replicas - 1) // 2
+
+    def warnings(self) -> list[str]:
+        """What the operator must know about the result."""
+        if self.failures_survived:
+            return []
+        cause = (
+            "a partition with 1 replica is unavailable while its node is down, and is lost with its disk"
+            if self._fewest_replicas == 1
+            else "a partition with 2 replicas accepts no writes while either of its nodes is down"
+        )
+        return [f"the resulting cluster survives no failure: {cause}. Surviving one takes 3 replicas"]
 
     def as_json(self) -> dict[str, Any]:
         """The plan as JSON."""
@@ -90,6 +110,7 @@ class Planned(NamedTuple):
             ],
             "bytes": self.bytes,
             "seconds": round(self.seconds, 1),
+            "failures_survived": self.failures_survived,
         }
 
 

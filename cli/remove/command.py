@@ -9,7 +9,16 @@ import click
 
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import counted, ranges
-from allsource.cli.output import echo_json, note, require_terminal, say
+from allsource.cli.options import (
+    NOTHING_CHANGED,
+    PREFIX,
+    TAG,
+    confirm,
+    dry_run_option,
+    json_option,
+    yes_option,
+)
+from allsource.cli.output import echo_json, note, say
 from allsource.cli.remove.plan import Removal, Selection, Step, carry_out, plan
 from allsource.cli.targets import Target, target_options
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -33,9 +42,9 @@ def _once(context: click.Context, option: click.Parameter, values: Sequence[Any]
 
 def _shared_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
-        click.option("--json", "as_json", is_flag=True, help="Print the result as JSON."),
-        click.option("--dry-run", is_flag=True, help="Show what would be removed, and change nothing."),
-        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        json_option(),
+        dry_run_option("what would be removed"),
+        yes_option,
         click.option(
             "--expected-version",
             type=click.IntRange(0, NEVER_MET - 1),
@@ -44,8 +53,12 @@ def _shared_options(command: Callable[..., Any]) -> Callable[..., Any]:
             callback=_once,
             help="Fail unless STREAM has this version.",
         ),
-        click.option("--tag", multiple=True, callback=_once, help="All streams with this {tag}."),
-        click.option("--prefix", multiple=True, callback=_once, help="All streams with this prefix."),
+        click.option(
+            "--tag", type=TAG, multiple=True, callback=_once, help="All streams whose first {tag} is this."
+        ),
+        click.option(
+            "--prefix", type=PREFIX, multiple=True, callback=_once, help="All streams with this prefix."
+        ),
         click.argument("stream", required=False),
         target_options,
     ):
@@ -124,9 +137,13 @@ def _remove(
     if asks or not as_json:
         for line in _preview(steps, removal, len(steps) if dry_run else PREVIEW_STREAMS):
             (note if as_json else say)(printable(line))
+    if tag is not None:  # for an erasure, a missed stream is worse than a superfluous note
+        note(
+            f"note: only the first pair of braces is a tag, so a stream like"
+            f" 'a-{{b}}-{{{tag}}}' is not selected"
+        )
     if asks:
-        require_terminal("pass --yes to proceed, or --dry-run to only show the preview")
-        click.confirm("This cannot be undone. Proceed?", abort=True, err=True)
+        confirm("This cannot be undone. Proceed?")
     try:
         if steps and not dry_run:
             run_loop(_carry_out(target, steps))
@@ -212,7 +229,7 @@ def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: 
             }
         )
     elif steps and dry_run:
-        say("dry run: nothing was changed")
+        say(NOTHING_CHANGED)
     elif steps:
         left = f"; {counted(len(steps) - len(done), 'stream')} not done" if len(done) < len(steps) else ""
         say(f"{_DONE[removal.operation]} {_total(done)}{left}")

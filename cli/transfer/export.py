@@ -16,6 +16,7 @@ import click
 import msgspec
 
 from allsource.cli.loop import run_loop
+from allsource.cli.options import PREFIX, TAG, NewPath
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.lines import (
@@ -57,7 +58,7 @@ SECTION_S = 5.0
 
 @click.command()
 @target_options
-@click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
+@click.argument("file", type=NewPath(allow_dash=True, path_type=Path))
 @click.option(
     "--format",
     "form",
@@ -66,8 +67,8 @@ SECTION_S = 5.0
     show_default=True,
     help="With parquet, FILE is a directory.",
 )
-@click.option("--prefix", help="Only events of streams whose names start with this prefix.")
-@click.option("--tag", help="Only events of the streams with this {tag}.")
+@click.option("--prefix", type=PREFIX, help="Only events of streams whose names start with this prefix.")
+@click.option("--tag", type=TAG, help="Only events of the streams with this {tag}.")
 @type_options
 @click.option(
     "--from",

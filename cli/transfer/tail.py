@@ -13,6 +13,7 @@ from typing import NamedTuple
 import click
 
 from allsource.cli.loop import run_loop
+from allsource.cli.options import PREFIX, TAG
 from allsource.cli.output import echo, note
 from allsource.cli.show import event_json, event_line, partition_line, stream_line, tag_line
 from allsource.cli.targets import Target, target_options
@@ -41,9 +42,9 @@ Examples:
 @click.command(epilog=_EXAMPLES)
 @target_options
 @click.argument("stream", required=False)
-@click.option("--tag", help="Events of all streams with this {tag}.")
+@click.option("--tag", type=TAG, help="Events of all streams with this {tag}.")
 @click.option("--partition", type=click.IntRange(0), help="Events of this partition.")
-@click.option("--prefix", help="Events of streams whose names start with this prefix.")
+@click.option("--prefix", type=PREFIX, help="Events of streams whose names start with this prefix.")
 @type_options
 @click.option(
     "-n", "last", type=click.IntRange(0, LAST_MAX), help=f"Start with the last N events. [default: {LAST}]"

@@ -13,6 +13,9 @@ from typing import Any
 import click
 
 from allsource.cli.config_file import FileFirstCommand, config_argument
+from allsource.cli.options import (
+    json_option,
+)
 from allsource.cli.output import echo, echo_json, echo_table, note, say, shown, to_type
 from allsource.cli.users.edit import UsersDocument, grant_in_file
 from allsource.cli.users.files import UsersFiles, users_files_of
@@ -25,7 +28,6 @@ from allsource.node.admission.file import users_in
 from allsource.node.admission.grants import ROLES, Role
 from allsource.node.admission.users import User
 
-_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
 
 
@@ -141,7 +143,7 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
 
 @users.command("list")
 @config_argument
-@_JSON
+@json_option()
 def list_(file: Path, as_json: bool) -> int:
     """List the users and their grants."""
     found = _existing(file).read().users
@@ -158,7 +160,7 @@ def list_(file: Path, as_json: bool) -> int:
 
 @users.command()
 @config_argument
-@_JSON
+@json_option()
 def check(file: Path, as_json: bool) -> int:
     """Validate the users file.
 

@@ -207,6 +207,22 @@ async def test_another_history_needs_a_full_backup(site, count):
     assert await site.restored() == await events_of(site.client)
 
 
+async def test_status_reports_the_newest_backup_and_takes_none(site, monkeypatch, tmp_path):
+    async def status():
+        return await asyncio.to_thread(site.command, "backup", "status", "--config", site.old)
+
+    monkeypatch.setattr("allsource.cli.backup.command.run_loop", asyncio.run)  # a thread has no signals
+    monkeypatch.chdir(tmp_path)
+    assert await status() == (0, {"age_s": None, "failures": {}})
+    begun = time.monotonic()
+    await site.backup()
+    _, report = await status()
+    assert 0 <= report["age_s"] <= time.monotonic() - begun + 1
+    assert not (tmp_path / "status").exists()
+    await site.nodes.running["n1"].parts.http.stop()
+    assert (await status())[0] == 1
+
+
 async def test_the_nodes_report_the_age_and_audit_the_backup(site):
     async def age():
         async with aiohttp.ClientSession() as http:

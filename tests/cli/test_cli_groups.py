@@ -82,6 +82,10 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
     assert shown[2 + 4 :] == ["filter: prefix='order-'"]
     state = json.loads(groups("show", "billing", "--json"))
     assert [one["partition"] for one in state["partitions"]] == [0, 1, 2, 3]
+    for words, rows in ((["reset"], 4), (["reset", "--partition", "1"], 1), (["delete", "--yes"], 4)):
+        assert len(groups(*words, "billing", "--dry-run").splitlines()) == rows + 3
+    groups("reset", "billing", "--partition", "4", "--dry-run", status=2)
+    assert json.loads(groups("show", "billing", "--json")) == state
     assert "after position 2 of partition 3" in groups("skip", "billing", "3", "2")
     groups("delete", "billing", "--yes")
     assert groups("list", "--json") == "[]\n"

@@ -218,7 +218,7 @@ def test_the_plan_uses_the_configured_rate(
 ) -> None:
     five = Path(grown(file, 1, 2, 3, 4, 5))
     five.write_text(five.read_text() + "\nstorage: {catch_up_bytes_per_s: 1MiB}\n")
-    assert run(["cluster", "apply", str(five), "--plan"]) == 0
+    assert run(["cluster", "apply", str(five), "--dry-run"]) == 0
     assert re.search(r"roughly 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
 
 
@@ -226,7 +226,7 @@ def test_apply_shows_the_plan_confirms_and_waits_for_all_moves(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     five = grown(file, 1, 2, 3, 4, 5)
-    assert run(["cluster", "apply", five, "--plan"]) == 0
+    assert run(["cluster", "apply", five, "--dry-run"]) == 0
     plan = capsys.readouterr().out
     assert plan.startswith("cluster 'demo', version 0 of the map\n")
     assert re.search("^n4 +joins +- +0 -> 19 +0 -> [67]$", plan, re.MULTILINE)
@@ -253,7 +253,7 @@ def test_a_file_that_matches_a_new_and_empty_cluster_is_no_success(
     assert run(["cluster", "apply", str(file), "--yes"]) == 0
     toy.last_position = 0
     capsys.readouterr()
-    for options in (["--yes"], ["--yes", "--no-wait"], ["--plan"], ["--json"]):
+    for options in (["--yes"], ["--yes", "--no-wait"], ["--dry-run"], ["--json"]):
         assert run(["cluster", "apply", str(file), *options]) == 1
         said = capsys.readouterr().err
         assert ("nothing was changed" in said, "new machines" in said, "done" in said) == (
@@ -400,7 +400,7 @@ def test_the_plan_shows_addresses_and_a_majority_is_not_cut_off(
 ) -> None:
     right, stale = file.read_text(), file.with_name("stale.yaml")
     stale.write_text(right.replace(" port: 103", " port: 303"))
-    assert run(["cluster", "apply", str(stale), "--plan"]) == 0
+    assert run(["cluster", "apply", str(stale), "--dry-run"]) == 0
     assert re.search(r"^n3 +127.0.0.1:103 -> 127.0.0.1:303 +127.0.0.1:203$", capsys.readouterr().out, re.M)
 
     stale.write_text(stale.read_text().replace(" port: 102", " port: 302"))
@@ -414,7 +414,7 @@ def test_the_plan_shows_addresses_and_a_majority_is_not_cut_off(
     assert toy.map.version == 0
 
     toy.down = {"n2", "n3"}
-    assert run(["cluster", "apply", str(stale), "--plan"]) == 0, "nodes that are down may have moved"
+    assert run(["cluster", "apply", str(stale), "--dry-run"]) == 0, "nodes that are down may have moved"
 
 
 def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -427,6 +427,17 @@ def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.Capture
     assert left.state is MemberState.LEAVING
     assert run(["cluster", "remove", "n9", "--config", str(file), "--yes"]) == 2
     assert "the cluster has no member 'n9'; its members are n1, n2, n3" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("nodes", "survived"), [((1,), 0), ((1, 2), 0), ((1, 2, 3, 4), 1)])
+def test_a_plan_says_when_the_result_survives_no_failure(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str], nodes: tuple[int, ...], survived: int
+) -> None:
+    command = ["cluster", "apply", "--config", grown(file, *nodes), "--dry-run"]
+    assert run(command) == 0
+    assert ("survives no failure" in capsys.readouterr().out) == (not survived)
+    assert run([*command, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["failures_survived"] == survived
 
 
 def test_a_lost_disk_is_replaced(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:

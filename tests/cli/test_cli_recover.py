@@ -94,6 +94,9 @@ def test_it_reports_what_may_be_lost_and_needs_confirmation(
     rows = [line.split() for line in told.out.splitlines() if line[:1].isdigit()]
     assert [row[0] for row in rows] == ["1", "2", str(CONTROL)]
     assert rows[0] == ["1", *ALL, "3", "5", "2", "2023-11-14T22:13:20.005003Z"]
+    for options in ([], ["--partitions", "all", "--lost", "n1,n3", "--yes"]):
+        assert run(["unsafe-recover", "--config", str(file), "--id", "n2", "--dry-run", *options]) == 0
+        assert told.out in capsys.readouterr().out
     assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
 
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 import pytest
 
+from allsource.cli import options
 from allsource.cli.app import run
-from allsource.cli.remove import command
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.client import BlockingClient, NewEvent, StreamDeleted
 from allsource.testing.node import MemoryNode
@@ -45,7 +45,7 @@ class Shop:
 
     def answer(self, meanwhile: Callable[[], object]) -> None:
         """Call this function in place of the question."""
-        self._patch.setattr(command, "require_terminal", lambda otherwise: None)
+        self._patch.setattr(options, "require_terminal", lambda otherwise: None)
         self._patch.setattr(click, "confirm", lambda *_, **__: meanwhile())
 
     def left(self) -> dict[str, list[int]]:
@@ -191,3 +191,20 @@ def test_the_guide_can_be_followed(capsys, monkeypatch) -> None:
         assert shown == fenced(text, "text")
         with pytest.raises(StreamDeleted):
             client.stream_info("cart-8")
+
+
+def test_a_second_tag_is_not_selected_and_the_user_is_told(shop: Shop) -> None:
+    assert shop.run("append c-{u} 1") == 0
+    assert not shop.err
+    assert shop.run("append c-{u}-{t} 1") == 0
+    assert "'u' and not 't'" in shop.err
+    assert shop.run("erase --tag t --yes") == 0
+    assert "-{t}' is not selected" in shop.err
+    assert (shop.left()["a-{t}"], shop.left()["c-{u}-{t}"]) == ([], [1])
+
+
+@pytest.mark.parametrize("line", ["erase --prefix a-* --yes", "streams a-*", "streams list"])
+def test_a_prefix_that_was_meant_otherwise_matches_nothing_and_gets_a_hint(shop: Shop, line: str) -> None:
+    assert shop.run(line) == 0
+    assert ("'a-'" if "*" in line else "`allsource streams`") in shop.err
+    assert shop.left() == INTACT

@@ -138,8 +138,8 @@ async def test_a_partition_that_moved_away_is_erased_from_its_old_node(nodes, tm
     assert await allsource(nodes, "scavenge", "--wait") == 1
     assert "checkpoints/before" in capsys.readouterr().out
     assert holders() == {old.data_dir / "checkpoints/before/db"}
-    assert await allsource(nodes, "checkpoint", "before", "--remove", "--on", "n1") == 0
-    assert await allsource(nodes, "checkpoint", "after") == 0
+    assert await allsource(nodes, "checkpoint", "remove", "before", "--on", "n1") == 0
+    assert await allsource(nodes, "checkpoint", "create", "after") == 0
     assert await allsource(nodes, "scavenge", "--wait") == 0
     assert holders() == set()
 

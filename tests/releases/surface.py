@@ -154,6 +154,8 @@ def command_items(command: Any, path: str = "allsource") -> Iterator[str]:
         for flag in () if one in arguments else (*one.opts, *one.secondary_opts):
             yield f"flag {path} {flag}"
             yield from (f"flag {path} {flag} {choice}" for choice in getattr(one.type, "choices", ()))
+    if hasattr(command, "shorthand"):  # it parses the command lines of a group that name no subcommand
+        yield from command_items(command.shorthand, path)
     for name in command.list_commands(None) if hasattr(command, "list_commands") else ():
         yield from command_items(command.get_command(None, name), f"{path} {name}")
 

@@ -130,4 +130,5 @@ def test_nothing_is_dropped_without_confirmation(cluster: Cluster, monkeypatch: 
     assert "--yes" in cluster.certs("drop-authority", "nodes", status=2)
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     assert "To be dropped" in cluster.certs("drop-authority", "nodes", status=130)
+    assert "To be dropped" in cluster.certs("drop-authority", "nodes", "--dry-run", "--yes")
     assert cluster.files() == before

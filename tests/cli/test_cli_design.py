@@ -1,0 +1,192 @@
+"""The conventions of `cli/options.py`, checked for every command, so that a new one must follow them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from allsource.cli import options
+from allsource.cli.app import cli, run
+
+WITHOUT_A_CLUSTER = {"init", "compile", "config secret", "backup list", "backup verify", "backup prune"}
+PREVIEW_SYNONYMS = {"--plan", "--preview", "--simulate", "--noop", "--no-act", "--what-if", "--check-only"}
+
+
+def walk(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Command]]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        assert command is not None
+        yield f"{path}{name}", command
+        if isinstance(command, click.Group):
+            yield from walk(command, f"{path}{name} ")
+
+
+EVERYTHING = dict(walk(cli))
+COMMANDS = {path: command for path, command in EVERYTHING.items() if not isinstance(command, click.Group)}
+SHORTHANDS = [path for path, command in EVERYTHING.items() if isinstance(command, options.ShorthandGroup)]
+
+
+def documented_flags(command: click.Command) -> set[str]:
+    """The options that the command's help lists."""
+    records = (parameter.get_help_record(click.Context(command)) for parameter in command.params)
+    return {word.rstrip(",") for record in records if record for word in record[0].split()}
+
+
+def parse(line: str) -> tuple[click.Command, dict[str, Any]]:
+    """The command that a line would run, and its parameters."""
+    calls: list[tuple[click.Command, dict[str, Any]]] = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(click.Command, "invoke", lambda self, context: calls.append((self, context.params)))
+        cli.main(line.split(), standalone_mode=False)
+    return calls[-1]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_directory_with_a_config_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("c.yaml").touch()
+
+
+def test_the_help_lists_every_command_once_under_a_heading(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["--help"]) == 0
+    _, _, listing = capsys.readouterr().out.partition("Show this message and exit.\n\n")
+    sections = [section.splitlines() for section in listing.split("\n\n")]
+    assert all(heading.endswith(":") and 2 <= len(rows) <= 8 for heading, *rows in sections)
+    listed = [row.split()[0] for _, *rows in sections for row in rows]
+    assert listed == [path for path in EVERYTHING if " " not in path]
+    assert "..." not in listing
+
+
+@pytest.mark.parametrize("path", ["", "status", "groups", "groups reset", "backup", "checkpoint list"])
+def test_help_is_also_a_command(path: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run([*path.split(), "--help"]) == 0
+    page = capsys.readouterr().out
+    assert run(["help", *path.split(), "--", "ignored"]) == 0
+    assert capsys.readouterr().out == page
+
+
+def test_every_command_that_needs_a_cluster_takes_config() -> None:
+    without = {path for path, command in COMMANDS.items() if "--config" not in documented_flags(command)}
+    assert without == WITHOUT_A_CLUSTER
+
+
+def test_every_command_that_asks_has_a_dry_run_and_no_other_preview() -> None:
+    flags = {path: documented_flags(command) for path, command in COMMANDS.items()}
+    assert [path for path in flags if "--yes" in flags[path] and "--dry-run" not in flags[path]] == []
+    assert [path for path in flags if flags[path] & PREVIEW_SYNONYMS] == []
+
+
+def test_every_prefix_warns_of_a_star() -> None:
+    prefixes = {
+        (path, parameter.type)
+        for path, command in COMMANDS.items()
+        for parameter in command.params
+        if {"prefix", "--prefix"}.intersection(parameter.opts)
+    }
+    assert {kind for _, kind in prefixes} == {options.PREFIX}
+    assert {path for path, _ in prefixes} >= {"streams", "tail", "export", "erase", "retention set"}
+
+
+@pytest.mark.parametrize(
+    ("line", "warnings"),
+    [("streams order-*", 1), ("erase --prefix *", 1), ("read --tag a*", 1), ("retention set order-", 0)],
+)
+def test_a_star_is_passed_on_with_a_warning(line: str, warnings: int, capsys: pytest.CaptureFixture[str]):
+    _, parameters = parse(line)
+    assert line.split()[-1] in parameters.values()
+    assert len(capsys.readouterr().err.splitlines()) == warnings
+
+
+@pytest.mark.parametrize(
+    ("earlier", "today"),
+    [
+        ("cluster apply c.yaml --plan", "cluster apply --config c.yaml --dry-run"),
+        ("cluster remove n1 --config c.yaml --plan", "cluster remove n1 --config c.yaml --dry-run"),
+        ("cluster replace n1 --config c.yaml --plan", "cluster replace n1 --config c.yaml --dry-run"),
+        ("restore . --into c.yaml", "restore . --config c.yaml"),
+        ("launch c.yaml", "launch --config c.yaml"),
+        ("node c.yaml --id n1", "node --id n1 --config c.yaml"),
+        ("verify c.yaml --id n1", "verify --config c.yaml --id n1"),
+        ("users add c.yaml ada", "users add ada --config c.yaml"),
+        ("users remove c.yaml c.yaml bob", "users remove --config=c.yaml c.yaml bob"),
+        ("certs node c.yaml n1 n2", "certs node n1 n2 --config c.yaml"),
+        ("backup --full nightly", "backup create nightly --full"),
+        ("backup ./status", "backup create ./status"),
+        ("backup --config c.yaml -- list", "backup create list --config c.yaml"),
+    ],
+)
+def test_two_spellings_mean_the_same(earlier: str, today: str) -> None:
+    assert parse(earlier) == parse(today)
+
+
+def test_the_config_file_is_named_once() -> None:
+    with pytest.raises(click.UsageError):
+        parse("config check c.yaml --config c.yaml")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "checkpoint list",
+        "checkpoint --config c.yaml list",
+        "checkpoint --json --on create list",
+        "backup status",
+        "backup --timeout=1 status",
+    ],
+)
+def test_a_query_is_a_subcommand_wherever_its_options_stand(line: str) -> None:
+    group, *_, word = line.split()
+    assert parse(line)[0] is COMMANDS[f"{group} {word}"]
+
+
+@pytest.mark.parametrize("name", ["monday", "list", "status"])
+def test_any_checkpoint_can_be_created_and_removed(name: str) -> None:
+    for line in (f"create {name}", f"remove {name}", f"{name} --remove"):
+        assert parse(f"checkpoint {line}")[1]["name"] == name
+
+
+@pytest.mark.parametrize("group", SHORTHANDS)
+def test_a_guessed_subcommand_creates_nothing(group: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for word in options.QUERY_WORDS | options.ACTION_WORDS:
+        if word == "help":
+            assert run([group, word]) == 0
+        elif f"{group} {word}" not in COMMANDS:
+            assert run([group, "--config", "c.yaml", word]) == 2
+            assert f"{group} create {word}" in capsys.readouterr().err
+
+
+def test_no_path_that_a_command_creates_is_named_like_a_query() -> None:
+    creating = [
+        path
+        for path, command in COMMANDS.items()
+        for parameter in command.params
+        if isinstance(parameter, click.Argument)
+        and isinstance(parameter.type, click.Path)
+        and not parameter.type.exists
+    ]
+    assert {"init", "export"} <= set(creating)
+    for path in creating:
+        for word in options.QUERY_WORDS:
+            with pytest.raises(click.BadParameter):
+                parse(f"{path} {word}")
+            assert Path(word) in parse(f"{path} ./{word}")[1].values()
+    assert os.listdir() == ["c.yaml"]
+
+
+@pytest.mark.parametrize(
+    ("line", "name", "value"),
+    [
+        ("status --timeout 500ms", "timeout", 0.5),
+        ("drill kill-node --within 500", "within_ms", 500),
+        ("drill kill-node --within 2s", "within_ms", 2000),
+        ("bench --minutes 2h", "minutes", 120),
+    ],
+)
+def test_a_duration_with_a_unit_is_converted_to_the_unit_of_its_option(line, name, value) -> None:
+    assert parse(line)[1][name] == pytest.approx(value)
