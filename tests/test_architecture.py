@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 import zipfile
 from collections.abc import Iterable
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from allsource.config.version import VERSION
 from allsource.node.compiled import loading
 from scripts.import_graph import (
     ROOT,
@@ -281,6 +283,10 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
         shutil.copytree(
             ROOT / package, source / package, ignore=shutil.ignore_patterns("__pycache__", "data")
         )
+    platform = f"{sysconfig.get_platform()}-{sys.implementation.cache_tag}"
+    for folder in ("lib", f"lib.{platform}"):  # what the build of an older commit has left
+        (source / "build" / folder / "allsource").mkdir(parents=True)
+        (source / "build" / folder / "allsource" / "removed_since.py").touch()
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
     built = subprocess.run(
         [*command, "--wheel-dir", str(tmp_path), str(source)], capture_output=True, text=True, check=False
@@ -288,8 +294,7 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     assert built.returncode == 0, built.stderr
     (wheel,) = tmp_path.glob("*.whl")
     inside = zipfile.ZipFile(wheel).namelist()
-    version = PYPROJECT["project"]["version"]
-    assert {name.partition("/")[0] for name in inside} == {"allsource", f"allsource-{version}.dist-info"}
+    assert {name.partition("/")[0] for name in inside} == {"allsource", f"allsource-{VERSION}.dist-info"}
     shipped = {name for name in inside if name.endswith(".py")}
     assert shipped == {
         module.name.replace(".", "/") + ("/__init__.py" if module.is_package else ".py")
