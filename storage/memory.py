@@ -19,13 +19,12 @@ from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import Entry, Part, Place, is_filler
+from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.errors import CheckpointsUnsupported, Corrupt, StorageFault
 from allsource.storage.model.identity import Identity
-from allsource.storage.model.index_rows import Index, Row, removed_rows, rows_of_maps
+from allsource.storage.model.index_rows import Index, MemoryIndexes, Row, removed_rows, rows_of
 from allsource.storage.model.log import (
     HardState,
-    LogMarks,
     MarkAt,
     PartitionState,
     PartitionWrite,
@@ -35,7 +34,7 @@ from allsource.storage.model.log import (
     TagSlice,
     progress_key,
 )
-from allsource.storage.model.partition import PARTITION_COUNT, tag_of
+from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.verification import audit
 from allsource.storage.model.writes import check_continues, combined
 
@@ -59,7 +58,7 @@ class MemoryStorage:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
         self.has_deletions = False
-        self._logs = [_Log() for _ in range(partition_count + 1)]
+        self._logs = [_Log(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: deque[list[_Undo]] = deque()
         self._closed = False
@@ -67,31 +66,17 @@ class MemoryStorage:
     # -- writing
 
     def load(self, partition: int) -> PartitionState:
-        self._check_open()
-        log = self._logs[partition]
-        last = log.entries[-1] if log.entries else None
-        if log.hard.commit > log.last_index:
-            raise Corrupt(f"partition {partition}: committed up to {log.hard.commit}, log ends before it")
-        return PartitionState(
-            partition=partition,
-            hard=log.hard,
-            last_index=log.last_index,
-            last_term=last.term if last else 0,
-            terms=list(log.marks.terms),
-            next_position=last.next_position if last else 1,
-            last_timestamp_us=last.timestamp_us if last else 0,
-            configurations=list(log.marks.configurations),
-        )
+        return self._log(partition).state.checked_copy("memory")
 
     def write(self, writes: Sequence[PartitionWrite]) -> None:
         self._check_open()
         writes = combined(writes)
         for write in writes:
-            check_continues(write, self._logs[write.partition].last_index)
+            check_continues(write, self._logs[write.partition].state.last_index)
         undo = []
         for write in writes:
             log = self._logs[write.partition]
-            hard, last_index, removed = log.hard, log.last_index, log.apply(write)
+            hard, last_index, removed = log.state.hard, log.state.last_index, log.apply(write)
             undo.append(
                 _Undo(write.partition, hard, removed[0].first_index - 1 if removed else last_index, removed)
             )
@@ -168,7 +153,7 @@ class MemoryStorage:
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
         log = self._log(partition)
-        last = log.last_index
+        last = log.state.last_index
         for index in indexes:
             if not 0 < index <= last:
                 raise Corrupt(f"partition {partition} has no entry {index}; its log ends at {last}")
@@ -183,7 +168,8 @@ class MemoryStorage:
     # -- the indexes
 
     def head(self, partition: int, stream: str) -> StreamHead | None:
-        return self._log(partition).heads.get(stream)
+        slices = self._log(partition).slices.get(stream)
+        return _head(slices) if slices else None
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
         return self._log(partition).ids.get(first_event_id)
@@ -193,7 +179,7 @@ class MemoryStorage:
         return TagHead(slices[-1].first_number + slices[-1].count - 1, slices[-1].index) if slices else None
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:
-        moves = self._log(partition).moved.get(name, [])
+        moves = self._log(partition).marks.get(name, [])
         at = bisect_right(moves, index_max, key=_index) - 1
         return moves[at] if at >= 0 else None
 
@@ -220,7 +206,7 @@ class MemoryStorage:
             if not name.startswith(begin):
                 break
             stream = name.decode()
-            found.append((stream, log.heads[stream]))
+            found.append((stream, _head(log.slices[stream])))
         return found
 
     # -- metadata, verification and lifecycle
@@ -242,13 +228,12 @@ class MemoryStorage:
 
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
         """All rows of one index, for verification."""
-        log = self._log(partition)
-        return rows_of_maps(index, log.slices, log.ids, log.tags, log.moved)
+        return self._log(partition).rows(index)
 
     def properties(self) -> Mapping[str, int]:
         return {
             "entries": sum(len(log.entries) for log in self._logs),
-            "streams": sum(len(log.heads) for log in self._logs),
+            "streams": sum(len(log.slices) for log in self._logs),
             "unsynced_writes": len(self._unsynced),
         }
 
@@ -270,7 +255,6 @@ def _first_position(entry: Entry) -> int:
     return entry.first_position
 
 
-_Item = TypeVar("_Item")
 _Slice = TypeVar("_Slice", StreamSlice, TagSlice)
 
 
@@ -280,6 +264,14 @@ def _first(piece: StreamSlice | TagSlice) -> int:
 
 def _index(one: MarkAt | Entry) -> int:
     return one.index
+
+
+def _head(slices: list[StreamSlice]) -> StreamHead:
+    """Scavenging keeps a stream's first and last slice."""
+    last = slices[-1]
+    return StreamHead(
+        last.first_version + last.count - 1, last.index, slices[0].timestamp_us, last.timestamp_us
+    )
 
 
 def _page(slices: list[_Slice], start: int, *, forward: bool, slices_max: int) -> list[_Slice]:
@@ -293,25 +285,14 @@ def _page(slices: list[_Slice], start: int, *, forward: bool, slices_max: int) -
     return slices[at : at + slices_max]
 
 
-@dataclass(slots=True)
-class _Log:
+@dataclass(slots=True, kw_only=True)
+class _Log(MemoryIndexes):
     """One partition: its entries (index 1 first) and the indexes that follow from them."""
 
-    hard: HardState = field(default_factory=HardState)
+    state: PartitionState
     entries: list[Entry] = field(default_factory=list)
-    heads: dict[str, StreamHead] = field(default_factory=dict)
-    slices: dict[str, list[StreamSlice]] = field(default_factory=dict)
-    ids: dict[bytes, Place] = field(default_factory=dict)
-    tags: dict[str, list[TagSlice]] = field(default_factory=dict)
-    moved: dict[str, list[MarkAt]] = field(default_factory=dict)
-    """Every move of every mark, by its name."""
-    marks: LogMarks = field(default_factory=LogMarks)
-    names: list[bytes] | None = None
-    """Stream names in UTF-8 byte order, or None if they need sorting."""
-
-    @property
-    def last_index(self) -> int:
-        return self.entries[-1].index if self.entries else 0
+    names: list[bytes] = field(default_factory=list)
+    """The cache of `sorted_names`. A truncation empties it."""
 
     def offset_of(self, index: int) -> int:
         """The offset in `entries` of the entry that stands for `index`, or an offset past their end."""
@@ -323,97 +304,32 @@ class _Log:
     def replace(self, new: Entry) -> None:
         """Replace the entries that `new` stands for, and remove the index rows that it lacks."""
         span = slice(self.offset_of(new.first_index), self.offset_of(new.index) + 1)
-        slices, ids, tags, moves = removed_rows(self.entries[span], new)
+        self.remove(removed_rows(self.entries[span], new))
         self.entries[span] = [new]
-        for stream, version, *_ in slices:
-            del self.slices[stream][bisect_left(self.slices[stream], version, key=_first)]
-        for tag, number, *_ in tags:
-            del self.tags[tag][bisect_left(self.tags[tag], number, key=_first)]
-        for first_id, *place in ids:
-            if self.ids.get(first_id) == tuple(place):
-                del self.ids[first_id]
-        for name, index, ordinal, position, generation in moves:
-            self.moved[name].remove(MarkAt(position, generation, index, ordinal))
 
     def apply(self, write: PartitionWrite) -> list[Entry]:
         """Apply the write, and return the entries that it truncated."""
-        removed: list[Entry] = []
         if write.hard is not None:
-            self.hard = write.hard
-        if write.truncate_from is not None:
-            removed = self._truncate(write.truncate_from)
+            self.state.hard = write.hard
+        removed = [] if write.truncate_from is None else self._truncate(write.truncate_from)
         for entry in write.entries:
-            self._append(entry)
+            self.state.append(entry)
+            self.entries.append(entry)
+            self.index(entry)
         return removed
-
-    def _append(self, entry: Entry) -> None:
-        self.marks.append(entry)
-        self.entries.append(entry)
-        part_number = 0
-        for ordinal, append in enumerate(entry.appends):
-            for part in append.parts:
-                if part.chunks or not is_filler(part):
-                    self._add(entry, part_number, part)
-                    self.ids[part.first_id] = Place(entry.index, ordinal)
-                part_number += 1
-            for name, position, generation in append.marks:
-                moved = MarkAt(position, generation, entry.index, ordinal)
-                self.moved.setdefault(name, []).append(moved)
-
-    def _add(self, entry: Entry, number: int, part: Part) -> None:
-        stream, index, timestamp_us = part.stream, entry.index, entry.timestamp_us
-        head = self.heads.get(stream)
-        if head is None:
-            self.names = None
-        created_us = head.created_us if head else timestamp_us
-        self.heads[stream] = StreamHead(part.last_version, index, created_us, timestamp_us)
-        self.slices.setdefault(stream, []).append(
-            StreamSlice(part.first_version, part.count, index, number, timestamp_us)
-        )
-        if tag := tag_of(stream):
-            self.tags.setdefault(tag, []).append(TagSlice(part.first_tag_number, part.count, index, number))
 
     def _truncate(self, index: int) -> list[Entry]:
         at = self.offset_of(index)
         removed = self.entries[at:]
-        self.marks.truncate(index)
-        for entry in reversed(removed):
-            for part in reversed(entry.parts):
-                if is_filler(part):
-                    continue
-                self.ids.pop(part.first_id, None)
-                self._drop_last_slice(part.stream)
-                if tag := tag_of(part.stream):
-                    _drop_last(self.tags, tag)
-            for append in entry.appends:
-                for mark in append.marks:
-                    _drop_last(self.moved, mark.name)
         del self.entries[at:]
+        for entry in reversed(removed):
+            self.remove(rows_of(entry))
+        self.state.end_with(self.entries[-1] if self.entries else None)
+        self.names = []
         return removed
 
-    def _drop_last_slice(self, stream: str) -> None:
-        slices = self.slices[stream]
-        slices.pop()
-        if not slices:
-            del self.slices[stream], self.heads[stream]
-            self.names = None
-            return
-        last = slices[-1]
-        self.heads[stream] = StreamHead(
-            last.first_version + last.count - 1,
-            last.index,
-            self.heads[stream].created_us,
-            last.timestamp_us,
-        )
-
     def sorted_names(self) -> list[bytes]:
-        if self.names is None:
-            self.names = sorted(stream.encode() for stream in self.heads)
+        """The stream names in UTF-8 byte order."""
+        if len(self.names) != len(self.slices):
+            self.names = sorted(stream.encode() for stream in self.slices)
         return self.names
-
-
-def _drop_last(lists: dict[str, list[_Item]], name: str) -> None:
-    items = lists[name]
-    items.pop()
-    if not items:
-        del lists[name]

@@ -7,7 +7,10 @@ bucket are summed. Only the buckets whose sums differ are read again and compare
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
 from allsource.storage.model.entry import Entry, Place, is_filler
@@ -75,24 +78,65 @@ def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
     return removed
 
 
-def rows_of_maps(
-    kind: Index,
-    slices: Mapping[str, Iterable[StreamSlice]],
-    ids: Mapping[bytes, Place],
-    tags: Mapping[str, Iterable[TagSlice]],
-    marks: Mapping[str, Iterable[MarkAt]],
-) -> Iterator[Row]:
-    """The rows of indexes that a backend keeps in memory."""
-    if kind is IDS:
-        return ((first_id, *place) for first_id, place in ids.items())
-    if kind is MARKS:
-        return (
-            (name, moved.index, moved.ordinal, moved.position, moved.generation)
-            for name, every in marks.items()
-            for moved in every
-        )
-    named: Mapping[str, Iterable[StreamSlice | TagSlice]] = slices if kind is SLICES else tags
-    return ((name, *piece) for name, pieces in named.items() for piece in pieces)
+@dataclass(slots=True)
+class MemoryIndexes:
+    """A partition's indexes in memory. Each list is in log order."""
+
+    slices: dict[str, list[StreamSlice]] = field(default_factory=dict)
+    ids: dict[bytes, Place] = field(default_factory=dict)
+    tags: dict[str, list[TagSlice]] = field(default_factory=dict)
+    marks: dict[str, list[MarkAt]] = field(default_factory=dict)
+    """Every move of every mark, by its name."""
+
+    def index(self, entry: Entry) -> None:
+        """Add the rows of the next entry. It does not use `rows_of`, so that a verification compares two
+        independent results."""
+        index, number = entry.index, 0
+        for ordinal, append in enumerate(entry.appends):
+            for part in append.parts:
+                if part.chunks or not is_filler(part):
+                    piece = StreamSlice(part.first_version, part.count, index, number, entry.timestamp_us)
+                    self.slices.setdefault(part.stream, []).append(piece)
+                    self.ids[part.first_id] = Place(index, ordinal)
+                if part.first_tag_number:
+                    numbers = TagSlice(part.first_tag_number, part.count, index, number)
+                    self.tags.setdefault(tag_of(part.stream), []).append(numbers)
+                number += 1
+            for name, position, generation in append.marks:
+                self.marks.setdefault(name, []).append(MarkAt(position, generation, index, ordinal))
+
+    def remove(self, rows: Iterable[Iterable[Row]]) -> None:
+        """Remove these rows from each of `INDEXES`."""
+        slices, ids, tags, marks = rows
+        for stream, version, *_ in slices:
+            _remove(self.slices, stream, version, itemgetter(0))
+        for tag, number, *_ in tags:
+            _remove(self.tags, tag, number, itemgetter(0))
+        for name, index, ordinal, *_ in marks:
+            _remove(self.marks, name, (index, ordinal), attrgetter("index", "ordinal"))
+        for first_id, *place in ids:
+            if self.ids.get(first_id) == tuple(place):  # otherwise a later append has reused the id
+                del self.ids[first_id]
+
+    def rows(self, kind: Index) -> Iterator[Row]:
+        """All rows of one index."""
+        if kind is IDS:
+            return ((first_id, *place) for first_id, place in self.ids.items())
+        if kind is MARKS:
+            return (
+                (name, move.index, move.ordinal, move.position, move.generation)
+                for name, moves in self.marks.items()
+                for move in moves
+            )
+        named: Mapping[str, Iterable[StreamSlice | TagSlice]] = self.slices if kind is SLICES else self.tags
+        return ((name, *piece) for name, pieces in named.items() for piece in pieces)
+
+
+def _remove(lists: dict[str, list[Any]], name: str, key: Any, key_of: Callable[[Any], Any]) -> None:
+    items = lists[name]
+    del items[bisect_left(items, key, key=key_of)]
+    if not items:
+        del lists[name]
 
 
 class Sums:

@@ -7,10 +7,11 @@ versions and indexes count from 1, and 0 means none. Partitions count from 0.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
+from allsource.storage.model.errors import PEERS_GO_ON, Corrupt
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.structs import NativeStruct
 
@@ -44,33 +45,9 @@ def forks_in(configurations: Sequence[ConfigurationAt]) -> Lineage:
 
 
 @dataclass(slots=True)
-class LogMarks:
-    """The term starts and configurations of a log, which a node needs at startup. A backend that holds them
-    in memory updates them with every write."""
-
-    terms: list[TermStart] = field(default_factory=list)
-    configurations: list[ConfigurationAt] = field(default_factory=list)
-
-    def append(self, entry: Entry) -> bool:
-        """Record an appended entry. Returns whether it starts a term."""
-        opens_term = not self.terms or entry.term != self.terms[-1].term
-        if opens_term:
-            self.terms.append(TermStart(entry.first_index, entry.term))
-        if entry.kind == CONFIG:
-            self.configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
-        return opens_term
-
-    def truncate(self, first: int) -> None:
-        """Remove the records of the entries from `first` on."""
-        while self.terms and self.terms[-1].index >= first:
-            self.terms.pop()
-        while self.configurations and self.configurations[-1].index >= first:
-            self.configurations.pop()
-
-
-@dataclass(slots=True)
 class PartitionState:
-    """All that consensus needs to know of a partition's log when a node starts."""
+    """All that consensus needs to know of a partition's log when a node starts. A backend that holds
+    it in memory updates it with every write."""
 
     partition: int
     hard: HardState = field(default_factory=HardState)
@@ -83,6 +60,38 @@ class PartitionState:
     last_timestamp_us: int = 0
     configurations: list[ConfigurationAt] = field(default_factory=list)
     """Every CONFIG entry in the log, ascending."""
+
+    def append(self, entry: Entry) -> bool:
+        """Record an appended entry. Returns whether it starts a term."""
+        self.end_with(entry)
+        opens_term = not self.terms or entry.term != self.terms[-1].term
+        if opens_term:
+            self.terms.append(TermStart(entry.first_index, entry.term))
+        if entry.kind == CONFIG:
+            self.configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
+        return opens_term
+
+    def end_with(self, last: Entry | None) -> None:
+        """Make `last` the last entry, and forget all later ones. None stands for an empty log."""
+        self.last_index = last.index if last else 0
+        self.last_term = last.term if last else 0
+        self.next_position = last.next_position if last else 1
+        self.last_timestamp_us = last.timestamp_us if last else 0
+        while self.terms and self.terms[-1].index > self.last_index:
+            self.terms.pop()
+        while self.configurations and self.configurations[-1].index > self.last_index:
+            self.configurations.pop()
+
+    def checked_copy(self, store: object) -> PartitionState:
+        """The result of `Storage.load`. Raises `Corrupt`, which names `store`, if the log lacks a committed
+        entry."""
+        if self.hard.commit > self.last_index:
+            raise Corrupt(
+                f"{store}: partition {self.partition} was committed up to index {self.hard.commit}, but its"
+                f" log ends at {self.last_index}; {PEERS_GO_ON}",
+                partition=self.partition,
+            )
+        return replace(self, terms=list(self.terms), configurations=list(self.configurations))
 
 
 class PartitionWrite(NativeStruct):

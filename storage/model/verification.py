@@ -21,7 +21,7 @@ from allsource.storage.model.deletions import state_at
 from allsource.storage.model.entry import GAP, Entry, Mark, Part, Place, PlacedPart, decode_entry, is_filler
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.index_rows import IDS, INDEXES, Index, Row, Sums, contradictions, rows_of
-from allsource.storage.model.log import LogMarks, MarkAt, PartitionState, StreamHead
+from allsource.storage.model.log import MarkAt, PartitionState, StreamHead
 from allsource.storage.model.partition import tag_of
 
 _STREAMS = 1000
@@ -50,7 +50,7 @@ def audit(state: PartitionState, records: Records, indexed: Indexed) -> Iterator
 
 
 def _faults(state: PartitionState, records: Records, indexed: Indexed) -> Iterator[str]:
-    replay = _Replay(state.partition)
+    replay = _Replay(state.partition, PartitionState(state.partition))
     for index, record in records():
         replay.read(index, record)
         if replay.faults:
@@ -63,7 +63,7 @@ def _faults(state: PartitionState, records: Records, indexed: Indexed) -> Iterat
             yield f"the index of {expected.kind.name} cannot be read: {error.message}"
     if not replay.skipped:
         # The contents of an unreadable record are unknown, so these checks would report false errors.
-        yield from _check_state(replay, state)
+        yield from _check_state(replay.state, state)
         yield from _check_heads(replay, indexed)  # last: a backend may raise if a stream's rows are missing
 
 
@@ -72,6 +72,7 @@ class _Replay:
     """The state that results from the records read so far."""
 
     partition: int
+    state: PartitionState
     faults: list[str] = field(default_factory=list)
     """The problems that have not been reported yet."""
     skipped: set[int] = field(default_factory=set)
@@ -79,15 +80,10 @@ class _Replay:
     has_holes: bool = False
     """Whether scavenging has removed parts so far. Versions and tag numbers may then skip ahead."""
     has_deletions: bool = False
-    last_index: int = 0
-    last_term: int = 0
-    next_position: int = 1
-    last_timestamp_us: int = 0
     heads: dict[str, StreamHead] = field(default_factory=dict)
     tags: dict[str, int] = field(default_factory=dict)
     """The newest number of each tag."""
     moved: dict[str, MarkAt] = field(default_factory=dict)
-    marks: LogMarks = field(default_factory=LogMarks)
     rows: list[Sums] = field(default_factory=lambda: [Sums(kind) for kind in INDEXES])
     """What the indexes must hold."""
 
@@ -107,18 +103,18 @@ class _Replay:
                 sums.add(rows)
 
     def _step(self, entry: Entry) -> None:
-        say, at = self.faults.append, f"index {entry.index}"
+        say, at, state = self.faults.append, f"index {entry.index}", self.state
         if not self.skipped:
-            if entry.first_index != self.last_index + 1:
-                say(f"{at} follows {self.last_index}: entries are missing")
-            if entry.first_position != self.next_position:
-                say(f"{at} starts at position {entry.first_position}, expected {self.next_position}")
-        if entry.term < self.last_term:
-            say(f"{at} has term {entry.term} after term {self.last_term}")
-        if entry.timestamp_us < self.last_timestamp_us:
+            if entry.first_index != state.last_index + 1:
+                say(f"{at} follows {state.last_index}: entries are missing")
+            if entry.first_position != state.next_position:
+                say(f"{at} starts at position {entry.first_position}, expected {state.next_position}")
+        if entry.term < state.last_term:
+            say(f"{at} has term {entry.term} after term {state.last_term}")
+        if entry.timestamp_us < state.last_timestamp_us:
             say(f"{at} has an earlier timestamp than the entry before it")
         try:
-            self.marks.append(entry)
+            state.append(entry)
         except Corrupt as error:
             say(f"{at}: {error.message}")
         self.has_deletions |= entry.needs_deletions
@@ -131,8 +127,6 @@ class _Replay:
         for ordinal, append in enumerate(entry.appends):
             for mark in append.marks:
                 self._mark(entry, ordinal, mark)
-        self.last_index, self.last_term = entry.index, entry.term
-        self.next_position, self.last_timestamp_us = entry.next_position, entry.timestamp_us
 
     def _part(self, entry: Entry, placed: PlacedPart) -> None:
         part, say = placed.part, self.faults.append
@@ -180,15 +174,15 @@ def _fault_of_chunks(entry: Entry, placed: PlacedPart) -> str:
     )
 
 
-def _check_state(replay: _Replay, state: PartitionState) -> Iterator[str]:
+def _check_state(replay: PartitionState, state: PartitionState) -> Iterator[str]:
     if state.hard.commit > replay.last_index:
         yield f"committed up to {state.hard.commit}, but the log ends at {replay.last_index}"
     for what, loaded, replayed in (
         ("last index", state.last_index, replay.last_index),
         ("last term", state.last_term, replay.last_term),
         ("next position", state.next_position, replay.next_position),
-        ("term starts", state.terms, replay.marks.terms),
-        ("configurations", state.configurations, replay.marks.configurations),
+        ("term starts", state.terms, replay.terms),
+        ("configurations", state.configurations, replay.configurations),
     ):
         if loaded != replayed:
             yield f"{what}: stored {loaded}, the log says {replayed}"

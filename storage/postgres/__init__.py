@@ -24,7 +24,6 @@ Modules of a node's storage
     storage        `PostgresStorage`, the implementation of `Storage`
     overlay        writes that are not in the database yet
     key_filter     a Bloom filter that avoids lookups of unknown keys
-    partition_log  the in-memory state of each log
     log_tables     the SQL statements for the log
     log_indexes    the SQL statements for its indexes
     session        reads, syncs and background tasks

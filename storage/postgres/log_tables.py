@@ -10,7 +10,7 @@ The row of a gap has the gap's last index, so the first row at or after an index
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from allsource.storage.model.entry import (
     CONFIG,
@@ -23,7 +23,7 @@ from allsource.storage.model.entry import (
     is_filler,
 )
 from allsource.storage.model.index_rows import MARKS, SLICES
-from allsource.storage.model.log import ConfigurationAt, HardState, LogMarks, TermStart, progress_key
+from allsource.storage.model.log import ConfigurationAt, HardState, PartitionState, TermStart, progress_key
 from allsource.storage.model.partition import tag_of
 from allsource.storage.postgres.erasing import partition_of
 from allsource.storage.postgres.overlay import Layer
@@ -90,23 +90,15 @@ _POSITION = """
 """
 
 
-class Loaded(NamedTuple):
-    """A partition's state at startup. The last record is not verified yet."""
-
-    hard: HardState
-    last_record: bytes | None
-    last_index: int
-    marks: LogMarks
-
-
-async def load(connection: Any, log_id: int) -> Loaded:
-    """Load one partition's state from the database."""
+async def load(connection: Any, log_id: int) -> tuple[PartitionState, tuple[int, bytes] | None]:
+    """One partition's state, and the `(index, record)` of its last entry. The caller verifies that record,
+    and completes the state with `end_with`."""
     hard = await connection.fetchrow(
         "SELECT term, vote, commit_index FROM hard_states WHERE partition_id = $1",
         partition_of(log_id),
     )
     last = await connection.fetchrow(
-        "SELECT record, log_index FROM log WHERE partition_id = $1 ORDER BY log_index DESC LIMIT 1",
+        "SELECT log_index, record FROM log WHERE partition_id = $1 ORDER BY log_index DESC LIMIT 1",
         log_id,
     )
     terms = await connection.fetch(_TERMS, log_id)
@@ -114,21 +106,13 @@ async def load(connection: Any, log_id: int) -> Loaded:
         f"SELECT log_index, record FROM log WHERE partition_id = $1 AND kind = {CONFIG} ORDER BY 1",
         log_id,
     )
-    return Loaded(
-        HardState(*hard) if hard else HardState(),
-        last[0] if last else None,
-        last[1] if last else 0,
-        LogMarks(
-            [
-                TermStart(decode_entry(gap).first_index if gap else index, term)
-                for index, term, gap in terms
-            ],
-            [
-                ConfigurationAt(index, Configuration.decode(decode_entry(record).payload()))
-                for index, record in configurations
-            ],
-        ),
-    )
+    state = PartitionState(partition_of(log_id), HardState(*hard) if hard else HardState())
+    for index, term, gap in terms:
+        state.terms.append(TermStart(decode_entry(gap).first_index if gap else index, term))
+    for index, record in configurations:
+        configuration = Configuration.decode(decode_entry(record).payload())
+        state.configurations.append(ConfigurationAt(index, configuration))
+    return state, (last[0], last[1]) if last else None
 
 
 def needs_transaction(layer: Layer) -> bool:

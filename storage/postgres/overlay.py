@@ -25,11 +25,10 @@ from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
 from allsource.storage.interface import INDEX_MAX
-from allsource.storage.model.entry import Entry, Part, Place, is_filler
-from allsource.storage.model.index_rows import INDEXES, Index, rows_of_maps
+from allsource.storage.model.entry import Entry, Place
+from allsource.storage.model.index_rows import INDEXES, Index, MemoryIndexes
 from allsource.storage.model.index_rows import Row as IndexRow
 from allsource.storage.model.log import HardState, MarkAt, StreamSlice, TagHead, TagSlice
-from allsource.storage.model.partition import tag_of
 
 Slice = TypeVar("Slice", bound="StreamSlice | TagSlice")
 Row = TypeVar("Row", bound="StreamSlice | TagSlice | MarkAt")
@@ -44,7 +43,7 @@ class Rewritten(NamedTuple):
 
 
 @dataclass(slots=True)
-class PartitionLayer:
+class PartitionLayer(MemoryIndexes):
     """One partition's part of a layer. Its entries begin at the index `floor`."""
 
     floor: int = INDEX_MAX
@@ -55,10 +54,6 @@ class PartitionLayer:
     entries: list[Entry] = field(default_factory=list)
     opens_term: list[bool] = field(default_factory=list)
     """For each entry, whether it is the first of its term."""
-    slices: dict[str, list[StreamSlice]] = field(default_factory=dict)
-    ids: dict[bytes, Place] = field(default_factory=dict)
-    tags: dict[str, list[TagSlice]] = field(default_factory=dict)
-    marks: dict[str, list[MarkAt]] = field(default_factory=dict)
     hard: HardState | None = None
     rewritten: list[Rewritten] = field(default_factory=list)
     """Ascending, without overlaps."""
@@ -72,14 +67,13 @@ class PartitionLayer:
 
     def truncate(self, first: int) -> None:
         """Remove the entry `first` and all later ones, in this layer and below."""
-        kept = self.entries[: bisect_left(self.entries, first, key=_index)]
-        opens_term = self.opens_term
         if first < self.floor:
             self.floor, self.cuts = first, True
-        self.entries, self.opens_term = [], []
+        kept = bisect_left(self.entries, first, key=_index)
+        del self.entries[kept:], self.opens_term[kept:]
         self.slices, self.ids, self.tags, self.marks = {}, {}, {}, {}
-        for entry, opens in zip(kept, opens_term, strict=False):
-            self.append(entry, opens_term=opens)
+        for entry in self.entries:
+            self.index(entry)
 
     def append(self, entry: Entry, *, opens_term: bool) -> None:
         """Add the next entry."""
@@ -90,26 +84,7 @@ class PartitionLayer:
             self.floor = entry.first_index
         self.entries.append(entry)
         self.opens_term.append(opens_term)
-        number = 0
-        for ordinal, append in enumerate(entry.appends):
-            place = Place(entry.index, ordinal)
-            for part in append.parts:
-                if part.chunks or not is_filler(part):
-                    self._add(entry, place, number, part)
-                number += 1
-            for name, position, generation in append.marks:
-                moved = MarkAt(position, generation, entry.index, ordinal)
-                self.marks.setdefault(name, []).append(moved)
-
-    def _add(self, entry: Entry, place: Place, number: int, part: Part) -> None:
-        index, stream, count = entry.index, part.stream, part.count
-        self.slices.setdefault(stream, []).append(
-            StreamSlice(part.first_version, count, index, number, entry.timestamp_us)
-        )
-        self.ids[part.first_id] = place
-        if part.first_tag_number:
-            piece = TagSlice(part.first_tag_number, count, index, number)
-            self.tags.setdefault(tag_of(stream), []).append(piece)
+        self.index(entry)
 
     def rewrite(self, new: Rewritten, removed: Iterable[Iterable[IndexRow]]) -> None:
         """Replace committed entries. `removed` holds the rows that each of `INDEXES` loses."""
@@ -258,7 +233,7 @@ class Overlay:
     def index_rows(self, index: Index) -> Iterator[IndexRow]:
         """The rows of one index that are above the database, for verification."""
         for share, bound in self._shares:
-            for row in rows_of_maps(index, share.slices, share.ids, share.tags, share.marks):
+            for row in share.rows(index):
                 if row[index.at] < bound:
                     yield row
 

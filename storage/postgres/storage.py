@@ -18,6 +18,7 @@ It gives the guarantees of `storage.interface` although the server is a round tr
 from __future__ import annotations
 
 import threading
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -36,8 +37,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES, Index, Row, removed_rows
 from allsource.storage.model.log import (
-    HardState,
-    LogMarks,
     MarkAt,
     PartitionState,
     PartitionWrite,
@@ -53,10 +52,8 @@ from allsource.storage.model.verification import audit
 from allsource.storage.model.writes import check_continues, combined
 from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import NO_CHECKPOINTS, Target
-from allsource.storage.postgres.log_tables import Loaded
 from allsource.storage.postgres.migrate import NODE, SchemaOwner
 from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, Rewritten, Slice, page
-from allsource.storage.postgres.partition_log import PartitionLog
 from allsource.storage.postgres.session import LOCK_TIMEOUT_S, Session
 
 CACHED_HEADS = 1 << 15
@@ -101,7 +98,7 @@ class PostgresStorage:
         self._closed = False
         self._layers: tuple[Layer, ...] = (Layer(),)
         """What is not in the database yet, newest first."""
-        self._logs: dict[int, PartitionLog] = {}
+        self._logs: dict[int, PartitionState] = {}
         self._heads: Recent[tuple[int, str], StreamHead] = Recent(CACHED_HEADS)
         self._tag_heads: Recent[tuple[int, str], TagHead] = Recent(CACHED_TAGS)
         self._marks: Recent[tuple[int, str], MarkAt] = Recent(CACHED_MARKS)
@@ -173,7 +170,7 @@ class PostgresStorage:
             layer = self._layers[0]
             for entry, old in zip(entries, replaced, strict=True):
                 removed = removed_rows(old, entry)
-                layer.of(partition).rewrite(Rewritten(entry, log.opens_term(entry)), removed)
+                layer.of(partition).rewrite(Rewritten(entry, _opens_term(log, entry)), removed)
                 layer.rewritten_size += entry.memory_bytes + _ROW_BYTES * sum(map(len, removed))
                 for cache in (self._recent, self._read):
                     cache.drop([(partition, one.index) for one in old])
@@ -233,14 +230,14 @@ class PostgresStorage:
         head = TagHead(part.first_tag_number + part.count - 1, entry.index)
         self._tag_heads.put((partition, tag), head)
 
-    def _truncate(self, partition: int, first: int, log: PartitionLog, end: Entry | None) -> None:
+    def _truncate(self, partition: int, first: int, log: PartitionState, end: Entry | None) -> None:
         for cache in (self._heads, self._tag_heads, self._marks):
             cache.clear()
         gone = [(partition, index) for index in range(first, log.last_index + 1)]
         self._recent.drop(gone)
         self._read.drop(gone)
         self._layers[0].of(partition).truncate(first)
-        log.truncate(first, end)
+        log.end_with(end)
         self._removals += 1
 
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
@@ -249,7 +246,7 @@ class PostgresStorage:
             for cache in (self._heads, self._tag_heads, self._marks, self._recent, self._read):
                 cache.clear()
             for partition in partitions:
-                self._logs[partition] = PartitionLog(Loaded(HardState(), None, 0, LogMarks()), None)
+                self._logs[partition] = PartitionState(partition)
                 self._layers[0].partitions[partition] = PartitionLayer.dropped()
                 self._layers[0].meta.pop(progress_key(partition), None)
                 self._meta[progress_key(partition)] = None
@@ -326,23 +323,7 @@ class PostgresStorage:
     # -- startup
 
     def load(self, partition: int) -> PartitionState:
-        log = self._log(partition)
-        if log.hard.commit > log.last_index:
-            raise Corrupt(
-                f"{self.target.shown}: partition {partition} was committed up to index {log.hard.commit},"
-                f" but its log ends at {log.last_index}; {PEERS_GO_ON}",
-                partition=partition,
-            )
-        return PartitionState(
-            partition=partition,
-            hard=log.hard,
-            last_index=log.last_index,
-            last_term=log.last_term,
-            terms=list(log.marks.terms),
-            next_position=log.next_position,
-            last_timestamp_us=log.timestamp_us,
-            configurations=list(log.marks.configurations),
-        )
+        return self._log(partition).checked_copy(self.target.shown)
 
     # -- the log
 
@@ -634,14 +615,13 @@ class PostgresStorage:
         if self._fault is not None:
             raise self._fault
 
-    def _log(self, partition: int) -> PartitionLog:
+    def _log(self, partition: int) -> PartitionState:
         self._check_open()
         log = self._logs.get(partition)
         if log is None:
-            loaded = self._session.ask_log(log_tables.load, partition)
-            index, record = loaded.last_index, loaded.last_record
-            last = self._decoded(partition, index, (index, record)) if record else None
-            log = self._logs[partition] = PartitionLog(loaded, last)
+            log, last = self._session.ask_log(log_tables.load, partition)
+            log.end_with(self._decoded(partition, last[0], last) if last else None)
+            self._logs[partition] = log
         return log
 
     def _overlay(self, partition: int) -> Overlay:
@@ -652,6 +632,12 @@ class PostgresStorage:
     def _check_open(self) -> None:
         if self._closed:
             raise StorageFault("this storage was closed")
+
+
+def _opens_term(log: PartitionState, entry: Entry) -> bool:
+    """Whether an entry of the log is the first of its term."""
+    start = log.terms[bisect_left(log.terms, entry.term, key=lambda start: start.term)]
+    return start.index == entry.first_index
 
 
 def _rewritten(overlay: Overlay, rows: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:

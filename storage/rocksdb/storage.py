@@ -180,12 +180,6 @@ class RocksStorage:
         tail = self._tail(partition)
         stored = self._database.meta.get(keys.hard_key(partition))
         hard = keys.unpack_hard(stored) if stored else HardState()
-        if hard.commit > tail.last_index:
-            raise Corrupt(
-                f"{self.path}: partition {partition} was committed up to index {hard.commit}, but its log"
-                f" ends at {tail.last_index}; {PEERS_GO_ON}",
-                partition=partition,
-            )
         marks = list(self._database.scan(keys.META, keys.term_key(partition, 0)[:3]))
         return PartitionState(
             partition=partition,
@@ -196,7 +190,7 @@ class RocksStorage:
             next_position=tail.next_position,
             last_timestamp_us=tail.last_timestamp_us,
             configurations=self._configurations(partition),
-        )
+        ).checked_copy(self.path)
 
     def _configurations(self, partition: int) -> list[ConfigurationAt]:
         prefix = keys.configuration_key(partition, 0)[:3]

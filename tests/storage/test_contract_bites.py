@@ -128,12 +128,12 @@ class MarkNotRestored(MemoryStorage):
     """A mark stays where a move took it that is truncated."""
 
     def write(self, writes: Sequence[PartitionWrite]) -> None:
-        kept = [{name: list(moves) for name, moves in log.moved.items()} for log in self._logs]
+        kept = [{name: list(moves) for name, moves in log.marks.items()} for log in self._logs]
         super().write(writes)
         for log, before in zip(self._logs, kept, strict=True):
-            log.moved = {
-                name: max(before.get(name, []), log.moved.get(name, []), key=len)
-                for name in before | log.moved
+            log.marks = {
+                name: max(before.get(name, []), log.marks.get(name, []), key=len)
+                for name in before | log.marks
             }
 
 
@@ -152,7 +152,7 @@ class KeepsVotes(MemoryStorage):
         hard = [self.load(partition).hard for partition in partitions]
         super().drop(*partitions, meta=meta)
         for partition, kept in zip(partitions, hard, strict=True):
-            self._logs[partition].hard = kept
+            self._logs[partition].state.hard = kept
 
 
 class RevivesDroppedPartition(MemoryStorage):

@@ -68,12 +68,12 @@ def test_verify_finds_what_was_tampered_with() -> None:
     assert "CRC" in faults(flip)[0]
     log.entries[0].record = intact
     one = log.entries[0].parts[0].first_id
-    assert "its head is" in faults(lambda inner: inner.heads.update(a=inner.heads["b{t}"]))[0]
+    assert "its head is" in faults(lambda inner: inner.slices["a"].reverse())[0]
     assert "event ids holds nothing" in faults(lambda inner: inner.ids.pop(one))[0]
     assert "versions holds nothing" in faults(lambda inner: inner.slices["a"].pop())[0]
     assert "the log says nothing" in faults(lambda inner: inner.ids.update({bytes(16): Place(1, 0)}))[0]
     assert "tags holds nothing" in faults(lambda inner: inner.tags["t"].pop())[0]
-    assert "marks holds nothing" in faults(lambda inner: inner.moved["m"].pop())[0]
-    assert "the log says nothing" in faults(lambda inner: inner.moved.update(x=inner.moved["m"]))[0]
-    assert "term starts" in faults(lambda inner: inner.marks.terms.clear())[0]
+    assert "marks holds nothing" in faults(lambda inner: inner.marks["m"].pop())[0]
+    assert "the log says nothing" in faults(lambda inner: inner.marks.update(x=inner.marks["m"]))[0]
+    assert "term starts" in faults(lambda inner: inner.state.terms.clear())[0]
     assert "entries are missing" in " ".join(faults(lambda inner: inner.entries.pop(1)))

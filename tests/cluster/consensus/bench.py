@@ -10,7 +10,7 @@ from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, make_entry
-from allsource.storage.model.log import HardState, LogMarks, PartitionState, PartitionWrite
+from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
 from tests.simulation.disk import SimDisk
 from tests.storage.logs import part
 
@@ -153,19 +153,9 @@ class Bench:
         self.now = 0
         log = [first_entry(voters)] + [entry(i, term) for i, term in enumerate(terms, 2)]
         self.disk.log = log
-        marks = LogMarks()
-        for e in log:
-            marks.append(e)
-        state = PartitionState(
-            0,
-            hard or HardState(log[-1].term, "", 1),
-            log[-1].index,
-            log[-1].term,
-            marks.terms,
-            log[-1].next_position,
-            log[-1].timestamp_us,
-            marks.configurations,
-        )
+        state = PartitionState(0, hard or HardState(log[-1].term, "", 1))
+        for logged in log:
+            state.append(logged)
         self.group = Group(state, self.disk, self.node, self.now)
 
     def step(self, sender: str, message: Message) -> None:

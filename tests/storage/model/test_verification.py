@@ -25,7 +25,7 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.index_rows import IDS, INDEXES, MARKS, SLICES, TAG_SLICES, Index, Row
-from allsource.storage.model.log import HardState, LogMarks, PartitionState, StreamHead
+from allsource.storage.model.log import HardState, PartitionState, StreamHead
 from allsource.storage.model.verification import audit
 from tests.storage.logs import LogModel, new_append
 from tests.structs import replace
@@ -85,20 +85,10 @@ class Stored:
 
 
 def state_of(entries: Sequence[Entry], commit: int = 0) -> PartitionState:
-    marks = LogMarks()
+    state = PartitionState(0, HardState(entries[-1].term, "", commit))
     for entry in entries:
-        marks.append(entry)
-    last = entries[-1]
-    return PartitionState(
-        partition=0,
-        hard=HardState(last.term, "", commit),
-        last_index=last.index,
-        last_term=last.term,
-        terms=marks.terms,
-        next_position=last.next_position,
-        last_timestamp_us=last.timestamp_us,
-        configurations=marks.configurations,
-    )
+        state.append(entry)
+    return state
 
 
 def errors_of(stored: Stored) -> list[str]:
