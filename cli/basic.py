@@ -26,7 +26,6 @@ from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import Progress
 from allsource.cli.members.report import check_health
-from allsource.cli.numbers import counted
 from allsource.cli.options import (
     TAG,
     check_option,
@@ -42,6 +41,7 @@ from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.backends import BACKENDS
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
 from allsource.storage.model.partition import tag_of
+from allsource.storage.model.printable import pluralize
 
 GROUPS_S = 2.0
 """How long `status` waits for consumer groups, and for other nodes, without `--timeout`. Short, because
@@ -104,8 +104,8 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
     echo_table("", NODE_COLUMNS, node_rows(status))
     if ownerless := status.ownerless():
         say(
-            f"{len(ownerless)} of {len(status.partitions)} partitions have no owner and cannot"
-            " accept writes"
+            f"{len(ownerless)} of {pluralize(len(status.partitions), 'partition')}"
+            f" {'has' if len(ownerless) == 1 else 'have'} no owner and cannot accept writes"
         )
     say("owners by partition")
     for line in owner_map(status.owners(), get_terminal_size((PIPE_COLUMNS, 0)).columns):
@@ -131,7 +131,7 @@ def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
                 f" `{to_type('groups', 'parked', group)}`, then run `{to_type('groups', 'replay', group)}`"
             )
         yield (
-            f"consumer group {group!r} holds back {counted(hold['events'], 'expired event')} under"
+            f"consumer group {group!r} holds back {pluralize(hold['events'], 'expired event')} under"
             f" {hold['prefix']!r}{cause}"
         )
 

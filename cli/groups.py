@@ -23,7 +23,7 @@ from allsource.cli.transfer.selection import start_of
 from allsource.client import Client, ConsumerGroup, GroupPartition, GroupState, NotFound, ParkedEvent
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream
 from allsource.storage.model.partition import GROUPS
-from allsource.storage.model.printable import printable
+from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.subscriptions.group_records import newest_type
 
 _T = TypeVar("_T")
@@ -112,7 +112,8 @@ def show(target: Target, name: str, as_json: bool) -> int:
     if as_json:
         echo_json(_as_json(state))
         return 0
-    say(f"group {state.name}: {state.status}, {_lag_of(state)} event{'s' * (state.lag != 1)} behind")
+    about = "" if state.lag_is_exact else "~"
+    say(f"group {state.name}: {state.status}, {about}{pluralize(state.lag, 'event')} behind")
     _echo_positions(state.partitions)
     say(f"filter: {state.filter or 'not stored yet'}")
     for failure in state.failures:
@@ -290,7 +291,7 @@ def replay(target: Target, name: str, stream: str) -> int:
 
     before, count = _ask(target, name, change)
     if count:
-        say(f"{count} parked event{'s' * (count != 1)} will be delivered again to {name}")
+        say(f"{pluralize(count, 'parked event')} will be delivered again to {name}")
         _say_if_idle(before)
     else:
         say(f"no parked events{f' of stream {stream}' if stream else ''}")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from allsource.storage.model.printable import pluralize
+
 
 def percentile(values: Sequence[float], percent: float) -> float:
     """The nearest-rank percentile, which is always one of the values; 0 if there are none."""
@@ -27,11 +29,6 @@ def show_rate(per_second: float) -> str:
     return f"{per_second:,.0f}"
 
 
-def counted(count: int, noun: str) -> str:
-    """Format a count with its noun: `1 event`, `1,200 events`."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
 def ranges(numbers: Sequence[int]) -> str:
     """Format numbers as sorted ranges: `0-3, 7, 9-10`; `-` for none."""
     parts: list[str] = []
@@ -44,6 +41,11 @@ def ranges(numbers: Sequence[int]) -> str:
             parts.append(str(start) if start == previous else f"{start}-{previous}")
         start = previous = number
     return ", ".join(parts) or "-"
+
+
+def describe_partitions(numbers: Sequence[int]) -> str:
+    """`3 partitions (0-1, 7)`."""
+    return f"{pluralize(len(numbers), 'partition')} ({ranges(numbers)})"
 
 
 def duration(seconds: float) -> str:

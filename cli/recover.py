@@ -56,6 +56,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.forced import FORCED, forced, own_events
 from allsource.storage.model.history import CONTINUED, history_id
 from allsource.storage.model.log import PartitionState
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.times import rfc3339
 
 _LOST = "lost/"
@@ -140,7 +141,7 @@ def unsafe_recover(
         gone = sorted({*gone, *_declared_lost(storage, newest)}, key=by_id)
     finally:
         storage.close()
-    say(f"recovered {len(chosen)} partitions with {node_id} as their only replica")
+    say(f"recovered {pluralize(len(chosen), 'partition')} with {node_id} as the only replica")
     left = [one for one in kept if one not in chosen]
     for line in _undecided(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
         say(line)

@@ -20,7 +20,7 @@ from allsource.cli.backup.command import microseconds_of
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
-from allsource.cli.numbers import counted, ranges
+from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     json_option,
 )
@@ -35,7 +35,7 @@ from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
 from allsource.storage.model.forced import COPY_OFFSET
-from allsource.storage.model.printable import printable
+from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.restore_deletions import Missing
 from allsource.storage.model.restore_point import RestorePoint
 from allsource.storage.model.times import rfc3339
@@ -194,7 +194,7 @@ def restore(
         for one in missing:
             say(printable(f"missing in {one.stream}: {_versions(one)}"))
         say(
-            f"restored {counted(len(done), 'partition')} with {counted(events, 'position')} (events,"
+            f"restored {pluralize(len(done), 'partition')} with {pluralize(events, 'position')} (events,"
             " including deleted ones and system records) into"
             f" {', '.join(str(p.path) for p in places)}"
         )
@@ -251,7 +251,7 @@ def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Ite
     if not point.no_cut:
         yield "consistent cut: all partitions and consumer groups are restored to the same instant"
         if omitted:
-            yield f"left out: {counted(omitted, 'position')} after the cut, which --all-events restores too"
+            yield f"left out: {pluralize(omitted, 'position')} after the cut; --all-events includes all"
         return
     yield f"no consistent cut: {point.no_cut}"
     if point.horizon_us is None:
@@ -296,8 +296,9 @@ def _check(settings: Settings, file: Path, source: Format, what: str) -> None:
         )
     if settings.partitions != source.partitions:
         raise click.UsageError(
-            f"the {what} have {source.partitions} partitions and {file} has {settings.partitions};"
-            f" the number cannot change. Set `partitions: {source.partitions}` in the file"
+            f"the {what} have {pluralize(source.partitions, 'partition')} and {file} has"
+            f" {settings.partitions}; the number cannot change."
+            f" Set `partitions: {source.partitions}` in the file"
         )
     if settings.cluster_id == source.cluster_id:
         raise click.UsageError(

@@ -15,7 +15,6 @@ import click
 from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
-from allsource.cli.numbers import counted
 from allsource.cli.options import (
     NOTHING_CHANGED,
     PREFIX,
@@ -28,6 +27,7 @@ from allsource.cli.output import echo_json, echo_table, note, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cluster.membership.liveness import UP
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, UpgradeRequired
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.retention import (
     RetentionPolicy,
     encode_policies,
@@ -252,12 +252,12 @@ def _show(preview: dict[str, Any], partitions: int) -> None:
     bound = "at most " if preview.get("is_upper_bound") else ""
     when = "once retention is resumed" if preview.get("suspended") else "now"
     where = f", in the {examined} of {partitions} partitions examined" if examined < partitions else ""
-    say(f"this deletes {bound}{counted(events, 'event')} of {counted(streams, 'stream')} {when}{where}")
+    say(f"this deletes {bound}{pluralize(events, 'event')} of {pluralize(streams, 'stream')} {when}{where}")
     if len(effects) > 1:
         for one in effects:
-            say(f"  policy for {one['prefix']!r}: {counted(one['events'], 'event')}")
+            say(f"  policy for {one['prefix']!r}: {pluralize(one['events'], 'event')}")
     if held:
-        say(f"consumer groups hold back {counted(held, 'more expired event')}")
+        say(f"consumer groups hold back {pluralize(held, 'more expired event')}")
     if parked:
         say(f"parked events are the cause for {parked:,}; `allsource groups replay` releases them")
 

@@ -19,6 +19,7 @@ from allsource.cli.options import (
 )
 from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
+from allsource.storage.model.printable import pluralize
 
 _PATH = "/v1/scavenge"
 POLL_S = 0.1
@@ -174,8 +175,9 @@ async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, wait
 
 def _progress(nodes: list[_Node]) -> str:
     return "; ".join(
-        f"{node.id}: {node.report['state']}, {node.report['pending_deletions']:,} deletions pending,"
-        f" {node.report['rewritten_entries']:,} entries rewritten"
+        f"{node.id}: {node.report['state']},"
+        f" {pluralize(node.report['pending_deletions'], 'deletion')} pending,"
+        f" {pluralize(node.report['rewritten_entries'], 'entry', 'entries')} rewritten"
         for node in nodes
         if not node.is_finished
     )

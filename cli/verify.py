@@ -32,6 +32,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.deletions import state_at
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, StorageFault
 from allsource.storage.model.partition import is_system_stream
+from allsource.storage.model.printable import pluralize
 from allsource.storage.platform import require_rocksdb
 
 FAULTS_SHOWN = 20
@@ -245,5 +246,6 @@ def _print_report(subject: Subject, findings: list[Finding], unreadable: list[st
         if len(one.faults) > FAULTS_SHOWN:
             say(f"partition {one.partition}: {len(one.faults) - FAULTS_SHOWN} further faults")
     events = sum(one.events for one in findings if one.partition < subject.partitions)
-    verdict = f"{faults} faults: {subject.if_broken}" if faults else "all is well"
-    say(f"{subject.name}: {subject.partitions} partitions, {events:,} events: {verdict}")
+    verdict = f"{pluralize(faults, 'fault')}: {subject.if_broken}" if faults else "all is well"
+    partitions = pluralize(subject.partitions, "partition")
+    say(f"{subject.name}: {partitions}, {pluralize(events, 'event')}: {verdict}")

@@ -16,7 +16,7 @@ from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
-from allsource.cli.numbers import counted, duration
+from allsource.cli.numbers import duration
 from allsource.cli.options import (
     ShorthandGroup,
     confirm,
@@ -28,6 +28,7 @@ from allsource.cli.output import echo_json, echo_table, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
@@ -75,7 +76,7 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
         echo_json({**facts, **copied, "may_hold_deleted": may_hold_deleted})
     else:
         say(
-            f"backup {facts['id']} is complete: {counted(facts['positions'], 'position')},"
+            f"backup {facts['id']} is complete: {pluralize(facts['positions'], 'position')},"
             f" {_mib(facts['size_bytes'])} MiB in {destination}, of which {_mib(taken.copied_bytes)} MiB"
             " were copied now"
         )
@@ -225,8 +226,8 @@ def prune(
 
     def summary() -> str:
         return (
-            f"{len(plan.backups)} complete and {counted(len(plan.unfinished), 'unfinished backup')}, and"
-            f" {counted(len(plan.files), 'file')} with {_mib(sum(plan.files.values()))} MiB"
+            f"{len(plan.backups)} complete and {pluralize(len(plan.unfinished), 'unfinished backup')}, and"
+            f" {pluralize(len(plan.files), 'file')} with {_mib(sum(plan.files.values()))} MiB"
         )
 
     if any(plan) and not dry_run:

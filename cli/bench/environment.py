@@ -14,6 +14,7 @@ from allsource.config.durability import guarantee_of
 from allsource.config.schema import Settings
 from allsource.node.compiled import loading
 from allsource.storage.files.durable import fsync
+from allsource.storage.model.printable import pluralize
 
 _SYNCS = 50
 _BLOCK = b"\0" * 4096
@@ -23,13 +24,15 @@ def machine_facts(settings: Settings, directory: Path, seconds: float) -> dict[s
     """Machine and settings, by name."""
     durability = guarantee_of(settings).durability
     return {
-        "processor": f"{_processor()}, {os.cpu_count()} cores, shared by servers and client",
+        "processor": f"{_processor()}, {pluralize(os.cpu_count() or 1, 'core')},"
+        " shared by servers and client",
         "system": f"{platform.system()} {platform.release()}",
         "python": f"{platform.python_implementation()} {platform.python_version()}; nodes started from here"
         f" are {'compiled' if loading.usable() else 'pure Python (allsource compile makes them faster)'}",
         "disk": f"{_filesystem(directory)}; fdatasync of 4 KiB {show_ms(_sync_s(directory))} ms (median)",
-        "cluster": f"{len(settings.nodes)} nodes, {settings.partitions} partitions, each on"
-        f" {settings.replication_factor} nodes; storage {settings.storage.backend},"
+        "cluster": f"{pluralize(len(settings.nodes), 'node')},"
+        f" {pluralize(settings.partitions, 'partition')}, each on"
+        f" {pluralize(settings.replication_factor, 'node')}; storage {settings.storage.backend},"
         f" durability {durability}",
         "workload": f"events of {Events().average_bytes} bytes of JSON on average, of five kinds;"
         f" {seconds:g} s each after a warm-up",

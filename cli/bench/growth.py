@@ -24,6 +24,7 @@ from allsource.cli.bench.measure import Meter, WorkloadResult
 from allsource.cli.bench.workloads import Bench, Killed, kill_owner
 from allsource.cli.numbers import show_ms, show_rate
 from allsource.cli.output import note
+from allsource.storage.model.printable import pluralize
 
 _STREAM_EVENTS = 10
 _STREAMS_AT_ONCE = 10
@@ -126,11 +127,11 @@ async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grow
     growth, end = Growth(bench), time.monotonic() + 60 * minutes
     found = []
     for size in wanted:
-        note(f"filling up to {show_rate(size)} events")
+        note(f"filling up to {pluralize(size, 'event')}")
         await growth.fill(size, end)
         found.append(await growth.measure())
         if found[-1].events < size:
-            note(f"time is up: {show_rate(found[-1].events)} of {show_rate(size)} events are stored")
+            note(f"time is up: {show_rate(found[-1].events)} of {pluralize(size, 'event')} stored")
             break
     return found
 

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from cryptography import x509
 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
+from allsource.storage.model.printable import pluralize
 
 SOON = timedelta(days=30)
 """A certificate that expires within this time should be replaced now."""
@@ -22,7 +23,7 @@ def date_problem(certificate: x509.Certificate, now: datetime) -> str | None:
     if now > end:
         return f"expired on {end:%Y-%m-%d}"
     if end - now <= SOON:
-        return f"expires on {end:%Y-%m-%d}, in {(end - now).days} days"
+        return f"expires on {end:%Y-%m-%d}, in {pluralize((end - now).days, 'day')}"
     return None
 
 

@@ -25,6 +25,7 @@ from allsource.cli.drill.history import (
 from allsource.storage.model.deletions import record_of
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.printable import pluralize
 
 Log = Sequence[Event]
 """A partition's events by position, as one reader got them."""
@@ -62,7 +63,7 @@ def compare(partition: int, by_reader: Mapping[str, Log]) -> list[Fault]:
         if one == two:
             continue
         if len(one) != len(two):
-            what = f"{readers[0]} has {len(one)} events, {other} has {len(two)}"
+            what = f"{readers[0]} has {pluralize(len(one), 'event')}, {other} has {len(two)}"
         else:
             ours, theirs = next(pair for pair in zip(one, two, strict=True) if pair[0] != pair[1])
             fields = [name for name, a, b in zip(Event._fields, ours, theirs, strict=True) if a != b]
@@ -125,7 +126,7 @@ def _gaps(partition: int, log: Log) -> Iterator[Fault]:
             )
             versions[event.stream] = event.version
     if absent:
-        yield Fault("gap", f"partition {partition}: {absent} deleted events have no position")
+        yield Fault("gap", f"partition {partition}: no position for {pluralize(absent, 'deleted event')}")
 
 
 def _against_history(history: History, stored: Sequence[Event]) -> Iterator[Fault]:
@@ -151,7 +152,7 @@ def _attempt_against_store(attempt: Attempt, found: Sequence[Sequence[Event]]) -
     if there and (len(there) != len(attempt.events) or not _contiguous(there)):
         yield Fault(
             "torn",
-            f"of {len(attempt.events)} events of one append by {attempt.writer},"
+            f"of {pluralize(len(attempt.events), 'event')} of one append by {attempt.writer},"
             f" {len(there)} are stored, at positions {[event.position for event in there]}",
         )
 

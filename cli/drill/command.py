@@ -38,6 +38,7 @@ from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.printable import pluralize
 
 _WRITE_PAUSE_S = 0.04
 """The pause between one writer's appends, which gives about 90 writes per second per partition."""
@@ -242,7 +243,8 @@ def _feasible(plan: _Plan) -> _Plan:
     if plan.victims > spared:
         raise click.UsageError(
             f"cluster {settings.cluster_name!r} keeps each partition on {settings.replication_factor} of"
-            f" {len(settings.nodes)} nodes, which survives the loss of {spared}, not of {plan.victims}"
+            f" {pluralize(len(settings.nodes), 'node')}, which survives the loss of {spared},"
+            f" not of {plan.victims}"
         )
     if not plan.fault.ends or BACKENDS[plan.backend or settings.storage.backend].survives_restart:
         return plan
@@ -257,8 +259,8 @@ def _feasible(plan: _Plan) -> _Plan:
         fault=plan.fault.permanent(),
         rounds=rounds,
         remark=f"storage in memory: a {plan.fault.past} node loses its Raft votes and log, so it was"
-        f" not restarted; ran {rounds} of {plan.rounds} rounds, because the cluster survives the"
-        f" loss of {spared} of {len(settings.nodes)} nodes",
+        f" not restarted; ran {rounds} of {pluralize(plan.rounds, 'round')}, because the cluster"
+        f" survives the loss of {spared} of {pluralize(len(settings.nodes), 'node')}",
     )
 
 
@@ -266,7 +268,7 @@ async def _perform(plan: _Plan, config: Path, report: Report, timeline: Timeline
     """Start the cluster and the writers, run the rounds, stop writing, then read back and check. `report`
     and `timeline` are filled on the way, so they keep their content after an error."""
     async with ClusterProcess(config, nodes=_adopted(config) if plan.running else None) as cluster:
-        note(f"{report.name}: {report.nodes} nodes with {report.storage}, --seed {plan.seed}")
+        note(f"{report.name}: {pluralize(report.nodes, 'node')} with {report.storage}, --seed {plan.seed}")
         if not plan.running:
             cluster.start()
         await cluster.settled()

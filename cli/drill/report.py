@@ -11,6 +11,7 @@ from allsource.cli.drill.checks import KINDS, Fault
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN, History
 from allsource.cli.drill.rounds import Round
 from allsource.cli.numbers import percentile, show_ms
+from allsource.storage.model.printable import pluralize
 
 INTERRUPTED = "interrupted"
 """`Report.stopped` after a signal."""
@@ -74,7 +75,8 @@ def round_line(round_: Round, rounds: int, past: str) -> str:
     outages = [round_.takeover[p] for p in round_.owned]
     return (
         f"round {round_.number}/{rounds}: {', '.join(round_.victims)} {past};"
-        f" {len(round_.owned)} partitions without writes for {show_ms(percentile(outages, 50))} ms"
+        f" {pluralize(len(round_.owned), 'partition')} without writes for"
+        f" {show_ms(percentile(outages, 50))} ms"
         f" (median), {show_ms(max(outages, default=0.0))} ms (longest);"
         + (" not started again" if round_.back_s is None else f" healed in {round_.back_s:.1f} s")
     )
@@ -87,7 +89,8 @@ def verdict_lines(report: Report) -> list[str]:
     lines.append(_outage_line("time without writes, other partitions", report.other_outages()))
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items())
     lines.append(f"writes: {outcomes}")
-    lines.append(f"read back: {report.events:,} events; {report.replicas} copies of partitions compared")
+    copies = pluralize(report.replicas, "copy", "copies")
+    lines.append(f"read back: {pluralize(report.events, 'event')}; {copies} of partitions compared")
     found = Counter(fault.kind for fault in report.faults)
     lines += [
         f"{'FAULT' if found[kind] else 'none '} {found[kind]:>6}  {text}" for kind, text in KINDS.items()
@@ -102,8 +105,9 @@ def verdict_lines(report: Report) -> list[str]:
         lines.append(f"NOTE: {report.remark}")
     if report.stopped:
         lines.append(f"STOPPED: {report.stopped}")
-    rounds = f"{len(report.rounds)} round{'s' if len(report.rounds) != 1 else ''}"
-    done = f"{rounds} of {report.name} on {report.nodes} nodes with {report.storage}, seed {report.seed}"
+    rounds = pluralize(len(report.rounds), "round")
+    nodes = pluralize(report.nodes, "node")
+    done = f"{rounds} of {report.name} on {nodes} with {report.storage}, seed {report.seed}"
     lines.append(f"{'PASSED' if report.ok else 'FAILED'}: {done}")
     return lines
 

@@ -20,6 +20,7 @@ from allsource.cli.postgres_check import require_platform
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
 from allsource.storage.files.durable import FILE_MODE
+from allsource.storage.model.printable import pluralize
 
 CERTIFICATE_DAYS = 365
 
@@ -63,8 +64,8 @@ def found_or_created_config() -> Path:
     plan = local_plan()
     create(plan, Path())
     note(
-        f"allsource: created {LOCAL_CONFIG}: {len(plan.nodes)} nodes on this machine, with their events in"
-        f" {data_directory(plan)}"
+        f"allsource: created {LOCAL_CONFIG}: {pluralize(len(plan.nodes), 'node')} on this machine, with"
+        f" their events in {data_directory(plan)}"
     )
     return LOCAL_CONFIG
 

@@ -13,6 +13,7 @@ from allsource.cli.init.plan import HTTP_PORT, PORT, TLS_FILES, USERS_FILE, Plan
 from allsource.cli.output import to_type
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.values import written_address
+from allsource.storage.model.printable import pluralize
 
 EXAMPLE_APPEND = """append hello '{"name": "world"}' --type Greeted"""
 EXAMPLE_BODY = '{"expected_version": "any", "events": [{"type": "Greeted", "data": {"name": "world"}}]}'
@@ -22,7 +23,7 @@ _REMOTE_DIRECTORY = "allsource"
 
 def next_steps(plan: Plan, directory: Path, token: str, command: str) -> Iterator[str]:
     """The lines to print. `command` runs `allsource` on this machine."""
-    nodes = "1 node" if len(plan.nodes) == 1 else f"{len(plan.nodes)} nodes"
+    nodes = pluralize(len(plan.nodes), "node")
     where = "this machine" if plan.is_local else ", ".join(node.host for node in plan.nodes)
     yield f"Created {directory / LOCAL_CONFIG}: {nodes} on {where}."
     if token:

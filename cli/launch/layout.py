@@ -13,6 +13,7 @@ from allsource.cli.control.status import ClusterStatus, NodeStatus, owner_map
 from allsource.cli.launch.overview import ChildState, NodeSample, Overview, up
 from allsource.cli.numbers import duration, show_rate, size
 from allsource.cluster.membership.liveness import UP
+from allsource.storage.model.printable import pluralize
 
 GOOD, DOUBT, BAD, HEAD, FAINT = "green", "yellow", "bold red", "bold", "dim"
 
@@ -205,7 +206,7 @@ def _map(overview: Overview, status: ClusterStatus, width: int) -> list[Line]:
         f"; !: fewer replicas than {max(len(one.replicas) for one in status.partitions)}" if short else ""
     )
     if status.moves:
-        legend += f"; {len(status.moves)} moving, {status.lacking:,} entries missing"
+        legend += f"; {len(status.moves)} moving, {pluralize(status.lacking, 'entry', 'entries')} missing"
     total = f", {show_rate(sum(overview.rates.values()))} events/s" if overview.rates else ""
     head = [Span(f"owners by partition{legend}", HEAD), Span(total, FAINT)]
     return [

@@ -20,6 +20,7 @@ from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.replica.exit import NOT_AGAIN
+from allsource.storage.model.printable import pluralize
 
 
 def exit_message(child: Child) -> str:
@@ -77,7 +78,8 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         curl += f' -H "authorization: Bearer ${SECRET_VARIABLE}"'
     return [
         f"cluster {settings.cluster_name!r} is ready after {seconds:.1f} s:"
-        f" {len(nodes)} nodes, {settings.partitions} partitions. Any node answers; try:",
+        f" {pluralize(len(nodes), 'node')}, {pluralize(settings.partitions, 'partition')}."
+        " Any node answers; try:",
         f"  {curl} {urls[0]}/v1/streams/hello/events -H content-type:application/json -d '{EXAMPLE_BODY}'",
         f"  {curl} {urls[len(urls) // 2]}/v1/streams/hello/events",
         f"  {curl} {urls[-1]}/v1/cluster",

@@ -15,7 +15,7 @@ from enum import Enum
 from functools import cached_property
 
 from allsource.cli.control.status import ClusterStatus, together
-from allsource.cli.numbers import ranges
+from allsource.cli.numbers import describe_partitions
 from allsource.cluster.membership.liveness import UP
 
 
@@ -121,18 +121,19 @@ class Overview:
         if lost:
             who = ", ".join(sorted({node for one in lost for node in one.replicas} & missing))
             alarms.append(
-                f"NO MAJORITY of the replicas of {_partitions([one.partition for one in lost])}: appends"
-                f" fail until {who} {'is' if ',' not in who else 'or enough of them are'} back"
+                f"NO MAJORITY of the replicas of {describe_partitions([one.partition for one in lost])}:"
+                f" appends fail until {who} {'is' if ',' not in who else 'or enough of them are'} back"
             )
         for node in status.nodes:
             if node.damaged:
                 alarms.append(
-                    f"DAMAGED on {node.id}: its replicas of {_partitions(node.damaged)}; see its log"
+                    f"DAMAGED on {node.id}: its replicas of {describe_partitions(node.damaged)};"
+                    " see its log"
                 )
         ownerless = [one.partition for one in status.partitions if one.owner is None and one not in lost]
         if ownerless:
             alarms.append(
-                f"NO OWNER of {_partitions(ownerless)}: an election is in progress or cannot be won"
+                f"NO OWNER of {describe_partitions(ownerless)}: an election is in progress or cannot be won"
             )
         return alarms
 
@@ -140,10 +141,6 @@ class Overview:
 def up(replicas: Sequence[str], missing: frozenset[str]) -> int:
     """How many of the replicas are on nodes that are up."""
     return sum(node not in missing for node in replicas)
-
-
-def _partitions(numbers: Sequence[int]) -> str:
-    return f"{len(numbers)} partition{'s' if len(numbers) > 1 else ''} ({ranges(numbers)})"
 
 
 class Rates:

@@ -21,6 +21,7 @@ from allsource.cli.control.processes import NodeProcess, kill_all, stop_all, unt
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.launch.overview import ChildState
 from allsource.node.replica.exit import EXIT_LEFT, NOT_AGAIN
+from allsource.storage.model.backoff import backoff_s
 
 STOP_GRACE_S = 15.0
 """A stopping node transfers its leaderships first. It is killed if that takes longer than this."""
@@ -178,7 +179,7 @@ class Supervisor:
                 task.result()
 
     async def _supervise(self, child: Child) -> None:
-        backoff = _BACKOFF_FIRST_S
+        exits = 0
         while not self._stop.is_set():
             begun = time.monotonic()
             await self._run_once(child)
@@ -186,19 +187,18 @@ class Supervisor:
                 return
             lived_s = time.monotonic() - begun
             child.has_ended(lived_s)
-            if lived_s > _STABLE_AFTER_S:
-                backoff = _BACKOFF_FIRST_S
+            exits = 1 if lived_s > _STABLE_AFTER_S else exits + 1
+            delay_s = backoff_s(exits, _BACKOFF_FIRST_S, _BACKOFF_MAX_S)
             status = child.exit_status or 0
             # A killed process could not report a reason, so its last line is unrelated.
             self._record_warning(child, child.last_words if status >= 0 else f"killed by signal {-status}")
             again = self._restart and not child.is_given_up
-            self._display.ended(child, backoff if again else None)
+            self._display.ended(child, delay_s if again else None)
             if not again:
                 return
             child.state = ChildState.WAITING
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop.wait(), backoff)
-            backoff = min(2 * backoff, _BACKOFF_MAX_S)
+                await asyncio.wait_for(self._stop.wait(), delay_s)
 
     async def _run_once(self, child: Child) -> None:
         """Run a child once, from start to exit."""

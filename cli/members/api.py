@@ -19,6 +19,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.storage.model.errors import Corrupt, MapChanged
+from allsource.storage.model.printable import pluralize
 
 FIRST_RESPONSE_S = 15.0
 """How long to wait for any node, including the name lookup and the handshakes."""
@@ -154,6 +155,6 @@ def _check_same(now: ClusterMap, settings: Settings) -> None:
         )
     if settings.partitions != now.partitions:
         raise click.ClickException(
-            f"the cluster has {now.partitions} partitions, not {settings.partitions}; the number cannot"
-            " change"
+            f"the cluster has {pluralize(now.partitions, 'partition')}, not {settings.partitions};"
+            " the number cannot change"
         )

@@ -9,13 +9,14 @@ import click
 
 from allsource.cli.control.status import ClusterStatus, MoveStatus
 from allsource.cli.members.progress import Progress, listening
-from allsource.cli.numbers import counted, duration, ranges, size
+from allsource.cli.numbers import describe_partitions, duration, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import Plan, difference
 from allsource.config.values import written_address
+from allsource.storage.model.printable import pluralize
 
 PLAN_COLUMNS = ("node", "change", "zone", "copies", "leads")
 ADDRESS_COLUMNS = ("node", "address", "http")
@@ -66,14 +67,14 @@ class Planned(NamedTuple):
     def summary(self) -> str:
         """Describe how much is copied and how long it will take."""
         count, fewest = len(self.plan.moves), self._fewest_replicas
-        text = f"{counted(count, 'replica')} to create" if count else ""
+        text = f"{pluralize(count, 'replica')} to create" if count else ""
         if count and self.bytes:
             text += (
                 f", about {size(self.bytes)}: roughly {duration(max(1.0, self.seconds))} at up to"
                 f" {size(self.bytes_per_s)}/s from each node"
             )
         if fewest < self.after.replication_factor:
-            text += f"{'; ' if text else ''}each partition will have {counted(fewest, 'replica')}, not"
+            text += f"{'; ' if text else ''}each partition will have {pluralize(fewest, 'replica')}, not"
             text += f" {self.after.replication_factor}"
         return text or "nothing has to be copied"
 
@@ -152,7 +153,8 @@ def head(now: Progress) -> str:
     """A one-line summary of the cluster."""
     one = now.newest
     changes = "healthy" if now.is_done else "changes are in progress"
-    who = f"cluster {one.cluster!r}: {len(one.nodes)} members, version {one.map_version} of the map"
+    members = pluralize(len(one.nodes), "member")
+    who = f"cluster {one.cluster!r}: {members}, version {one.map_version} of the map"
     return f"{who}; {'; '.join(problems(now)) or changes}"
 
 
@@ -162,7 +164,7 @@ def problems(now: Progress) -> list[str]:
     return [
         *_outages(now),
         *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
-        *(f"{node.id} is damaged: {partitions(node.damaged)}" for node in nodes if node.damaged),
+        *(f"{node.id} is damaged: {describe_partitions(node.damaged)}" for node in nodes if node.damaged),
         *(f"{node} has a nearly full disk" for node in now.nearly_full),
     ]
 
@@ -172,8 +174,12 @@ def _outages(now: Progress) -> list[str]:
     ownerless, full = now.newest.ownerless(), set(now.nearly_full)
     rejecting = [one.partition for one in now.newest.partitions if full.issuperset(one.replicas)]
     return [
-        *([f"no owner, so no writes: {partitions(ownerless)}"] if ownerless else []),
-        *([f"no replica has free space, so no writes: {partitions(rejecting)}"] if rejecting else []),
+        *([f"no owner, so no writes: {describe_partitions(ownerless)}"] if ownerless else []),
+        *(
+            [f"no replica has free space, so no writes: {describe_partitions(rejecting)}"]
+            if rejecting
+            else []
+        ),
     ]
 
 
@@ -189,11 +195,6 @@ def check_health(now: Progress) -> None:
     if descriptions := problems(now):
         kind = click.ClickException if _outages(now) else Degraded
         raise kind(f"the cluster is not healthy: {'; '.join(descriptions)}")
-
-
-def partitions(numbers: Sequence[int]) -> str:
-    """`3 partitions (0-1, 7)`."""
-    return f"{len(numbers)} partition{'s' if len(numbers) > 1 else ''} ({ranges(numbers)})"
 
 
 def member_rows(now: Progress) -> list[list[str]]:
@@ -235,18 +236,18 @@ def missing_replicas(now: Progress) -> list[str]:
         missed = [one.partition for one in now.newest.partitions if node.id in one.replicas]
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
-            lines.append(f"{since}: {len(missed)} partitions ({ranges(missed)}) lack a replica")
+            lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
         awaiting = [move.partition for move in now.newest.moves if node.id in move.catching_up]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
             lines.append(
-                f"{partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
+                f"{describe_partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
                 f" {to_type('cluster', 'replace', node.id)}, or"
                 f" {to_type('cluster', 'remove', node.id, '--dead')}"
             )
     if now.without_copy:
         lines.append(
-            f"all replicas of {partitions(now.without_copy)} are new and have no leader. If every earlier"
-            " replica is lost, allsource unsafe-recover restarts them empty"
+            f"all replicas of {describe_partitions(now.without_copy)} are new and have no leader. If"
+            " every earlier replica is lost, allsource unsafe-recover restarts them empty"
         )
     return lines
 
@@ -259,16 +260,18 @@ def progress_line(now: Progress, left_s: float | None) -> str:
         return "done: all replicas have caught up and leaders are in place"
     text = []
     if ownerless := now.newest.ownerless():
-        text.append(f"{len(ownerless)} partitions have no owner")
+        text.append(f"{pluralize(len(ownerless), 'partition has', 'partitions have')} no owner")
     if now.awaited:
         text.append(f"waiting for {', '.join(now.awaited)} to be started")
     if now.newest.moves:
-        entries = f", {now.newest.lacking:,} entries missing" if now.newest.lacking else ""
-        text.append(f"{len(now.newest.moves)} partitions are moving{entries}")
+        count = now.newest.lacking
+        entries = f", {pluralize(count, 'entry', 'entries')} missing" if count else ""
+        text.append(f"{pluralize(len(now.newest.moves), 'partition is', 'partitions are')} moving{entries}")
     if left_s is not None:
         text.append(f"about {duration(left_s)} left")
     if not now.newest.moves and now.off_preferred_leader:
-        text.append(f"{len(now.off_preferred_leader)} partitions are returning to their preferred leaders")
+        partitions = pluralize(len(now.off_preferred_leader), "partition is", "partitions are")
+        text.append(f"{partitions} returning to the preferred leader")
     if now.late:
         text.append(f"waiting for {', '.join(now.late)} to apply the new map")
     leaving = [node.id for node in now.in_transition if node.membership == "leaving"]

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from allsource.cli.loop import run_loop
-from allsource.cli.numbers import counted, ranges
+from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     NOTHING_CHANGED,
     PREFIX,
@@ -25,7 +25,7 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import WrongExpectedVersion
 from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import check_beginning, check_tag
-from allsource.storage.model.printable import printable
+from allsource.storage.model.printable import pluralize, printable
 
 PREVIEW_STREAMS = 20
 """How many streams the preview lists, except with `--dry-run`."""
@@ -183,7 +183,7 @@ def _preview(steps: Sequence[Step], removal: Removal, most: int) -> list[str]:
         return ["nothing to remove"]
     lines = [f"  {step.stream}: {_versions(step)}" for step in steps[:most]]
     if len(steps) > most:
-        lines.append(f"  and {counted(len(steps) - most, 'more stream')}; --dry-run lists all")
+        lines.append(f"  and {pluralize(len(steps) - most, 'more stream')}; --dry-run lists all")
     forever = ", and the streams can never be reopened" if removal.forever else ""
     return [f"{_total(steps)} will be {_DONE[removal.operation]}{forever}:", *lines]
 
@@ -199,7 +199,7 @@ def _versions(step: Step) -> str:
 def _total(steps: Sequence[Step]) -> str:
     events = sum(len(step.versions) for step in steps)
     bound = "at most " if any(step.is_upper_bound for step in steps) else ""
-    return f"{bound}{counted(events, 'event')} of {counted(len(steps), 'stream')}"
+    return f"{bound}{pluralize(events, 'event')} of {pluralize(len(steps), 'stream')}"
 
 
 def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: bool) -> None:
@@ -231,5 +231,5 @@ def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: 
     elif steps and dry_run:
         say(NOTHING_CHANGED)
     elif steps:
-        left = f"; {counted(len(steps) - len(done), 'stream')} not done" if len(done) < len(steps) else ""
+        left = f"; {pluralize(len(steps) - len(done), 'stream')} not done" if len(done) < len(steps) else ""
         say(f"{_DONE[removal.operation]} {_total(done)}{left}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from allsource.cli.transfer.lines import SectionEnd
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.printable import pluralize
 
 _PARTIAL = "pass --partial"
 
@@ -52,8 +53,8 @@ class Completeness:
             )
         if end.count != self.events:
             raise LinesMissing(
-                f"the export had {end.count:,} events up to this line, but the input has {self.events:,}."
-                f" If you removed or added lines on purpose, {_PARTIAL}"
+                f"the export had {pluralize(end.count, 'event')} up to this line, but the input has"
+                f" {self.events:,}. If you removed or added lines on purpose, {_PARTIAL}"
             )
         if end.deletions != self._deletions:
             raise LinesMissing(

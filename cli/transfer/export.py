@@ -29,7 +29,7 @@ from allsource.cli.transfer.lines import (
     new_export_id,
     other_bytes,
 )
-from allsource.cli.transfer.progress import ProgressLine, counted, reporting_outages
+from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.records import DeletionRecord, read_records
 from allsource.cli.transfer.sections import (
     COMPRESSED,
@@ -46,6 +46,7 @@ from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
 from allsource.storage.model.partition import OWN, is_unlisted, tag_of
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
@@ -119,16 +120,16 @@ def export(
             **error.details,
         ) from error
     except KeyboardInterrupt:
-        note(f"interrupted after {command.written:,} events")
+        note(f"interrupted after {pluralize(command.written, 'event')}")
         if str(file) != "-" and file.exists():
             note(f"{place} is intact up to that point; run the same command to resume")
         raise
-    note(f"{command.written:,} events exported to {place}")
+    note(f"{pluralize(command.written, 'event')} exported to {place}")
     if command.deleted:  # scavenging makes it unknown whether a deleted event was selected
-        note(f"up to {counted(command.deleted, 'event was', 'events were')} deleted before the export")
+        note(f"up to {pluralize(command.deleted, 'event was', 'events were')} deleted before the export")
     if command.deleted_from:
         place = place if form == "jsonl" else str(deletions_path(file))
-        note(f"deletions of {counted(len(command.deleted_from), 'stream')} exported to {place}")
+        note(f"deletions of {pluralize(len(command.deleted_from), 'stream')} exported to {place}")
     return 0
 
 

@@ -52,7 +52,7 @@ from allsource.cli.transfer.lines import (
     other_bytes,
     section_end_in,
 )
-from allsource.cli.transfer.progress import ProgressLine, counted
+from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
@@ -60,6 +60,7 @@ from allsource.client import Client, InvalidRequest, Mark, MarkRefused
 from allsource.client.limits import limits_of
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.partition import is_reserved, partition_of
+from allsource.storage.model.printable import pluralize
 
 _HELD_BYTES_MAX = 1 << 30
 """The limit for the lines after a gap that wait for a section end. No section is that large."""
@@ -230,17 +231,17 @@ class Import:
     def summary(self) -> str:
         """What was done."""
         storings = self._storings
-        words = [f"{sum(one.new for one in storings):,} events imported"]
+        words = [f"{pluralize(sum(one.new for one in storings), 'event')} imported"]
         if undeleted := sum(map(_undeleted, storings)):
             words.append(f"{undeleted:,} undeleted")
         if known := self._passed + sum(one.known for one in storings):
-            words.append(f"{known:,} were there already")
+            words.append(f"{pluralize(known, 'was', 'were')} there already")
         if deleted := sum(one.deleted.skipped for one in storings):
             words.append(f"{deleted:,} skipped because the cluster has deleted {_them(deleted)}")
         if self._reader.repeated:
             words.append(f"{self._reader.repeated:,} were repeated in the input")
         if streams := len({stream for one in storings for stream in one.removed_from}):
-            words.append(f"deletions applied to {counted(streams, 'stream')}")
+            words.append(f"deletions applied to {pluralize(streams, 'stream')}")
         return ", ".join(words)
 
     def report_versions(self) -> None:
@@ -248,17 +249,17 @@ class Import:
         for storing in self._storings:
             for stream, runs in storing.undeleted.items():
                 for original, version, count in runs:
-                    what = _versions(original, count) if original else counted(count, "event")
+                    what = _versions(original, count) if original else pluralize(count, "event")
                     say(f"{stream}: {what} undeleted as {_versions(version, count)}")
         if renumbered := sum(one.renumbered for one in self._storings):
-            note(f"allsource: {counted(renumbered, 'event')} got another version than in the input")
+            note(f"allsource: {pluralize(renumbered, 'event')} got another version than in the input")
 
     def missing(self) -> str:
         """The error if the cluster has deleted events that the input does not delete; else empty."""
         streams = sorted({stream for one in self._storings for stream in one.deleted.missing})
         if not streams:
             return ""
-        others = f" and {counted(len(streams) - 1, 'other stream')}" if len(streams) > 1 else ""
+        others = f" and {pluralize(len(streams) - 1, 'other stream')}" if len(streams) > 1 else ""
         remedy = "Pass --undelete to bring them back with new versions, or"
         if self._undelete:
             remedy = "A stream that is deleted forever takes no events: pass"

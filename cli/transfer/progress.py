@@ -10,16 +10,12 @@ from contextlib import asynccontextmanager
 
 from allsource.cli.output import note
 from allsource.client import Subscription
+from allsource.storage.model.printable import pluralize
 
 _AT_TERMINAL_S = 0.5
 _ELSEWHERE_S = 10.0
 OUTAGE_REPORT_S = 2.0
 """An error is reported only if it lasts this long. A failover takes less."""
-
-
-def counted(count: int, singular: str, plural: str = "") -> str:
-    """The count with its noun."""
-    return f"{count:,} {singular if count == 1 else plural or singular + 's'}"
 
 
 class ProgressLine:
@@ -42,7 +38,8 @@ class ProgressLine:
             return
         self._shown_at = now
         rate = self.events / (now - self._begun)
-        line = f"{self._doing} {self.events:,} {self._things}, {rate:,.0f}/s"
+        count = pluralize(self.events, self._things.removesuffix("s"))
+        line = f"{self._doing} {count}, {rate:,.0f}/s"
         if share is not None:
             line += f", {min(share, 1.0):.0%}"
         if not self._terminal:

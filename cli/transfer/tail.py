@@ -21,6 +21,7 @@ from allsource.cli.transfer.newest import newest_events
 from allsource.cli.transfer.progress import reporting_outages
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
@@ -147,7 +148,7 @@ class Tail:
             async with reporting_outages(events):
                 async for batch in events.batches():
                     if batch.deleted:
-                        note(f"passed over {batch.deleted:,} deleted event(s)")
+                        note(f"passed over {pluralize(batch.deleted, 'deleted event')}")
                     self._print(batch.events)
                     self.cursor = batch.cursor
                     if not self._follow and not now.missing(self.cursor):

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from allsource.storage.model.printable import pluralize
+
 WINDOW_S = 0.1
 """How long the first of several changes waits for the others."""
 
@@ -52,7 +54,7 @@ class LeadershipLog:
         lowest, highest = min(terms.values()), max(terms.values())
         what = "leads" if self._gained else "no longer leads"
         self._say(
-            f"{what} {len(terms)} partition{'s' if len(terms) > 1 else ''}",
+            f"{what} {pluralize(len(terms), 'partition')}",
             partitions=sorted(terms),
             terms=str(lowest) if lowest == highest else f"{lowest}-{highest}",
         )

@@ -45,6 +45,7 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, tag_of
+from allsource.storage.model.printable import pluralize
 
 MIGRATED_FROM = "migrated_from"
 """The `Storage.get_meta` key whose value is b"1" in a store that was migrated from log format 1."""
@@ -116,7 +117,7 @@ class LogConverter:
             payload=payload,
         )
         if entry.count != count:
-            raise self._corrupt(f"holds {entry.count} events, not {count}")
+            raise self._corrupt(f"holds {pluralize(entry.count, 'event')}, not {count}")
         self.last_index, self._next_position = index, entry.next_position
         return entry
 

@@ -29,6 +29,7 @@ from allsource.storage.model.events import (
 )
 from allsource.storage.model.json_text import all_json, check_json, json_of
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.printable import pluralize
 
 _Value = TypeVar("_Value")
 _Bytes = bytes | bytearray | memoryview
@@ -136,7 +137,7 @@ class EventBatch(Sequence[NewEvent]):
         raise AttributeError(f"cannot set {name!r}: a batch is immutable; create a new EventBatch")
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {len(self)} events>"
+        return f"<{type(self).__name__} of {pluralize(len(self), 'event')}>"
 
 
 def rows_of(events: Events) -> Sequence[PackedEvent]:
@@ -294,7 +295,9 @@ def _column(name: str, given: Any, count: int | None = None) -> tuple[Any, ...]:
     column = tuple(given)
     if count is not None and len(column) != count:
         found = f"more than {count}" if isinstance(given, islice) and len(column) > count else len(column)
-        raise InvalidRequest(f"data has {count} rows, but {name} has {found}: columns must be equally long")
+        raise InvalidRequest(
+            f"data has {pluralize(count, 'row')}, but {name} has {found}: columns must be equally long"
+        )
     return column
 
 

@@ -39,6 +39,7 @@ from allsource.storage.model.events import (
     too_many_events,
 )
 from allsource.storage.model.packing import Natural, new_tuple, pack
+from allsource.storage.model.printable import pluralize
 
 PLAIN = 0
 """The bytes are the array itself."""
@@ -147,7 +148,7 @@ def unpack_chunk(chunk: Chunk) -> list[PackedEvent]:
     except (*_UNREADABLE, _SizeMismatch, zstandard.ZstdError) as error:
         raise Corrupt(f"a log entry holds unreadable events: {error}") from error
     if len(events) != chunk.count:
-        raise Corrupt(f"a log entry holds {len(events)} events but declares {chunk.count}")
+        raise Corrupt(f"a log entry holds {pluralize(len(events), 'event')} but declares {chunk.count}")
     return events
 
 
@@ -336,7 +337,7 @@ def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> list[
         raise InvalidRequest(f"a chunk's codec is {PLAIN} (none) or {ZSTD} (zstd), not {codec}")
     raw = data if codec == PLAIN else _decompressed(chunk)
     if array_length(raw) != count:  # check first: the decoder allocates the declared length
-        raise InvalidRequest(f"a chunk does not hold the {count} events that it declares")
+        raise InvalidRequest(f"a chunk does not hold the {pluralize(count, 'event')} that it declares")
     try:
         return _decode_events(raw)
     except _UNREADABLE as error:

@@ -69,6 +69,7 @@ from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
 from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, stamped
 from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import DELETION_MARKS, OWN, STREAM_ID_BYTES_MAX, check_name, tag_of
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.structs import NativeStruct, PackedStruct
 
 EVENTS = 1
@@ -441,7 +442,7 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
     elif kind == NOOP and heads_bytes:
         fault = f"it has {heads_bytes} bytes of heads, but its kind allows none"
     elif count:
-        fault = f"it claims {count} events, but its kind allows none"
+        fault = f"it claims {pluralize(count, 'event')}, but its kind allows none"
     if fault:
         raise Corrupt(f"log record {partition}/{index} of {len(record)} bytes: {fault}")
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, appends, bytes(record))
@@ -480,7 +481,8 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                 at = after
             if found != part_end:
                 if part.chunks or record[_FORMAT_AT] == FORMAT:
-                    return f"chunks of {stream!r} hold {found - part_end + events} events, not {events}"
+                    held = pluralize(found - part_end + events, "event")
+                    return f"chunks of {stream!r} hold {held}, not {events}"
                 found = part_end
             if (first_tag_number > 0) != ("{" in stream and tag_of(stream) != ""):
                 return f"events of {stream!r} are numbered from {first_tag_number}; a tag counts from 1"
@@ -490,7 +492,7 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
             return fault
     if at != len(record):
         return f"its chunks end at byte {at}"
-    return "" if found == count else f"it holds {found} events, not {count}"
+    return "" if found == count else f"it holds {pluralize(found, 'event')}, not {count}"
 
 
 def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:

@@ -1,4 +1,4 @@
-"""Escapes untrusted text so that it is safe to print on a terminal.
+"""Prepares text for people: escapes untrusted text so that it is safe on a terminal, and words counts.
 
 A name, event data or a peer's message can contain an escape sequence that clears the screen or injects
 input, a bidi override that reverses a line (CVE-2021-42574), a zero-width character that makes two names
@@ -22,6 +22,11 @@ def printable(text: str) -> str:
 def printable_lines(text: str) -> str:
     """Like `printable`, but keeps newlines."""
     return "\n".join(map(printable, text.split("\n")))
+
+
+def pluralize(count: int, singular: str, plural: str = "") -> str:
+    """A count with its noun: `1 event`, `1,200 events`. Pass `plural` unless it only adds an `s`."""
+    return f"{count:,} {singular if count == 1 else plural or singular + 's'}"
 
 
 def _escaped(code: int) -> str:

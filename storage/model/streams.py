@@ -18,6 +18,7 @@ from allsource.storage.model.errors import InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import ExpectedVersion, is_met, parse_expected, show_expected
 from allsource.storage.model.partition import PARTITION_COUNT, EntityId, PartitionKey
+from allsource.storage.model.printable import pluralize
 
 
 class VersionedEvent(NamedTuple):
@@ -65,7 +66,9 @@ class EventStream:
                 f"watermark {watermark} is not between {deleted} and the version {current_version}"
             )
         if len(events) != current_version - deleted:
-            raise InvalidRequest(f"{len(events)} events for a stream at version {current_version}")
+            raise InvalidRequest(
+                f"{pluralize(len(events), 'event')} for a stream at version {current_version}"
+            )
         for version, event in enumerate(events, first_version):
             if event.version != version or event.stream != entity_id:
                 raise InvalidRequest(

@@ -46,6 +46,7 @@ from allsource.storage.model.history import (
     lineage_in,
 )
 from allsource.storage.model.notices import without_records
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import (
     Cursor,
     Selection,
@@ -454,9 +455,9 @@ def _history_changed(track: Track, last: int, end: int | None) -> HistoryChanged
 
 def _events_deleted(track: Track, span: Span, after: str) -> EventsDeleted:
     return EventsDeleted(
-        f"{track}: {span.deleted} event(s) from number {span.first} on were deleted before this subscriber"
-        " read them. To continue, subscribe after the `cursor` in this error's details, or with"
-        ' on_deleted="skip"',
+        f"{track}: {pluralize(span.deleted, 'event was', 'events were')} deleted, from number"
+        f" {span.first} on, before this subscriber got there. To continue, subscribe after the `cursor` in"
+        ' this error\'s details, or with on_deleted="skip"',
         count=span.deleted,
         partition=track.partition,
         last=span.next - 1,

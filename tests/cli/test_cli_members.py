@@ -460,7 +460,7 @@ def test_status_as_text_and_json(toy: ToyCluster, file: Path, capsys: pytest.Cap
     assert run(["cluster", "status", "--config", str(file)]) == 0
     shown = capsys.readouterr().out
     assert shown.startswith("cluster 'demo': 3 members, version 0 of the map; n3 is down\n")
-    assert "n3 has been down for 3m10s: 32 partitions (0-31) lack a replica" in shown
+    assert "n3 has been down for 3m10s: a replica is missing for 32 partitions (0-31)" in shown
     assert run(["cluster", "status", "--config", str(file), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["settled"] is False
@@ -545,7 +545,7 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
     off_preferred_leader["partitions"][7]["owner"] = "n3"
     found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
-    assert progress_line(found, None) == "1 partitions are returning to their preferred leaders"
+    assert progress_line(found, None) == "1 partition is returning to the preferred leader"
     off_preferred_leader["nodes"][1]["state"] = "suspect"  # transient: it will lead
     found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
@@ -554,7 +554,9 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
     assert found is not None
     assert found.is_done
     assert "n2 is down" in progress_line(found, None)
-    assert missing_replicas(found) == ["n2 has been down for 3m10s: 32 partitions (0-31) lack a replica"]
+    assert missing_replicas(found) == [
+        "n2 has been down for 3m10s: a replica is missing for 32 partitions (0-31)"
+    ]
 
 
 def test_an_outage_is_reported_first(three: ClusterMap) -> None:

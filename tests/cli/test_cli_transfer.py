@@ -166,7 +166,7 @@ async def test_an_import_detects_a_file_that_was_rolled_back_and_extended(
         await exported(target, file)
         with pytest.raises(InvalidRequest, match="--again"):
             await imported(other, file)
-        assert await imported(other, file, again=True) == f"1 events imported, {first} were there already"
+        assert await imported(other, file, again=True) == f"1 event imported, {first} were there already"
         assert await imported(other, file) == f"0 events imported, {first + 1} were there already"
         file.write_bytes(copy)
     assert await everything(other) == await everything(target)
@@ -216,7 +216,7 @@ async def test_lines_of_other_programs_are_accepted(tmp_path: Path, target: Targ
     file = tmp_path / "hand-made"
     event = NewEvent.json("T", 1)
     file.write_text(json.dumps({"id": event.id.hex(), "stream": "s", "type": "T", "data": 1}))
-    for said in ("1 events imported", "0 events imported, 1 were there already"):
+    for said in ("1 event imported", "0 events imported, 1 was there already"):
         assert await imported(target, file) == said
     assert [event.id for event in await everything(target)] == [event.id]
 

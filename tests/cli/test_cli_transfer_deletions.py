@@ -177,7 +177,7 @@ def test_a_billion_truncated_versions_take_no_room_and_reach_no_subscriber(sourc
     lines = source.lines()
     lines[2]["version"] = lines[3]["deletion"]["first_version"] = first
     source.write(lines)
-    assert target.load() == "1 events imported, deletions applied to 1 stream"
+    assert target.load() == "1 event imported, deletions applied to 1 stream"
     info = target.db.stream_info("{t}s")
     assert (info.first_version, target.data("{t}s")) == (first, {first: 2})
     (event,) = target.db.scan()
@@ -327,7 +327,7 @@ def test_deleted_events_are_not_counted_as_present_and_can_be_undeleted(
     printed = target.load("--again", status=1)
     assert f"{deleted} skipped" in printed
     assert "--undelete" in printed
-    assert ("1 were there already" in printed) == (first_version == 3)
+    assert ("1 was there already" in printed) == (first_version == 3)
     assert f"{deleted} skipped" in target.load("--skip-deleted")
     assert target.state("s") == before
 
@@ -351,7 +351,7 @@ def test_a_mirror_with_its_own_retention_keeps_importing(source, start):
     target.db.truncate("s", 3)
     source.add("s", 3)
     source.export()
-    assert target.load() == "1 events imported, 2 skipped because the cluster has deleted them"
+    assert target.load() == "1 event imported, 2 skipped because the cluster has deleted them"
     assert target.data("s") == {3: 3}
 
 

@@ -106,7 +106,7 @@ async def test_a_repository(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
         assert await asyncio.to_thread(run, ["verify", "--data-dir", str(path)]) == 1
         assert "directory_in_use" in capsys.readouterr().err
     assert await asyncio.to_thread(run, ["verify", "--data-dir", str(path)]) == 0
-    assert capsys.readouterr().out == f"{path} (a repository): 32 partitions, 1 events: all is well\n"
+    assert capsys.readouterr().out == f"{path} (a repository): 32 partitions, 1 event: all is well\n"
 
 
 def test_a_foreign_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -180,7 +180,7 @@ def test_corrupt_node_metadata_is_found(file: Path, capsys: pytest.CaptureFixtur
     assert run(["verify", str(file), "--id", "n1"]) == 1
     fault, verdict = capsys.readouterr().out.splitlines()
     assert table.name in fault
-    assert "5 events: 1 faults" in verdict
+    assert "5 events: 1 fault" in verdict
 
 
 def test_corrupt_metadata_of_a_corrupt_partition_does_not_end_the_report(

@@ -16,6 +16,7 @@ from allsource.cli.drill.report import INTERRUPTED, Report
 from allsource.cli.drill.rounds import InjectedFault, Round
 from allsource.cli.drill.timeline import Injection, Span, Timeline
 from allsource.cli.numbers import percentile, ranges, show_ms
+from allsource.storage.model.printable import pluralize
 
 ROUNDS_MAX = 10
 """How many rounds get charts of their own."""
@@ -59,7 +60,7 @@ def render(report: Report, timeline: Timeline, fault: InjectedFault, parameters:
             tag("p", "muted", f"Note: {report.remark}.") if report.remark else None,
         ),
     )
-    nodes = _counted(report.nodes, "node")
+    nodes = pluralize(report.nodes, "node")
     summary = f"drill {report.name} · {nodes} · {report.storage} · seed {report.seed}"
     charts, checks = [*_charts(report, timeline, fault)] if timeline.end > 0 else [], _checks(report)
     main = tag(
@@ -80,12 +81,12 @@ def render(report: Report, timeline: Timeline, fault: InjectedFault, parameters:
 
 def _verdict(report: Report) -> tuple[str, str, str]:
     """The verdict's CSS class, its word and its reason."""
-    rounds = _counted(len(report.rounds), "round")
+    rounds = pluralize(len(report.rounds), "round")
     if report.ok:
         return "ok", "Passed", f"In {rounds}, no acknowledged write was lost, and every check passed."
     reasons = []
     if report.faults:
-        reasons.append(f"The checks found {_counted(len(report.faults), 'violation')}.")
+        reasons.append(f"The checks found {pluralize(len(report.faults), 'violation')}.")
     if report.too_slow:
         longest = _ms(max(report.takeovers()))
         reasons.append(f"A partition took no writes for {longest}; the limit is {report.within_ms:g} ms.")
@@ -170,7 +171,7 @@ def _round(report: Report, timeline: Timeline, number: int, past: str, gap_min_s
         round_ = report.rounds[number - 1]
         owned, length, takeovers = round_.owned, round_.accept_s, _takeovers(round_)
         text = (
-            f"{_counted(len(owned), 'partition')} without writes for {_ms(percentile(takeovers, 50))}"
+            f"{pluralize(len(owned), 'partition')} without writes for {_ms(percentile(takeovers, 50))}"
             f" (median), {_ms(max(takeovers, default=0.0))} (longest). "
         ) + ("Not restarted." if round_.back_s is None else f"Healed in {round_.back_s:.1f} s.")
     else:
@@ -244,7 +245,7 @@ def _checks(report: Report) -> Element:
         rows.append(_check(*state, f"failovers longer than {report.within_ms:g} ms", f"{slow:,}"))
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items()) or "none"
     compared = (
-        f" Read back: {_counted(report.events, 'event')}; {_counted(report.replicas, 'log')} compared."
+        f" Read back: {pluralize(report.events, 'event')}; {pluralize(report.replicas, 'log')} compared."
     )
     heads = (tag("th", "", text, scope="col") for text in ("Verdict", "Checked for", "Found"))
     return _card(
@@ -286,10 +287,6 @@ def _length(span: Span) -> float:
 
 def _ms(seconds: float) -> str:
     return f"{show_ms(seconds)} ms"
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _cut(text: str) -> str:

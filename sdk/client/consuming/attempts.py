@@ -22,6 +22,7 @@ from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.table_parking import TableParking
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
+from allsource.storage.model.printable import pluralize
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
@@ -134,9 +135,9 @@ class Attempts:
         """Record as the `failure` that the group has missed events."""
         partition, count, last = (deleted.details[key] for key in ("partition", "count", "last"))
         self.failure = self.failure or EventsDeleted(
-            f"group {self._options.group!r}: {count} event(s) of partition {partition} were deleted before"
-            f" the group handled them. To continue, skip to position {last} of that partition, or run with"
-            ' on_deleted="skip"',
+            f"group {self._options.group!r}: {pluralize(count, 'event was', 'events were')} deleted in"
+            f" partition {partition} before the group got there. To continue, skip to position {last} of"
+            ' that partition, or run with on_deleted="skip"',
             count=count,
             partition=partition,
             last=last,
@@ -259,8 +260,8 @@ class Attempts:
                 await self._park(event, stored, attempts)
             return True
         what = (
-            f"group {self._options.group!r}: the handler failed {attempts} times at event {event.version} "
-            f"of stream {event.stream!r}"
+            f"group {self._options.group!r}: the handler failed {pluralize(attempts, 'time')} at event "
+            f"{event.version} of stream {event.stream!r}"
         )
         self.failure = failure = HandlerFailed(
             f"{what}: {error!r}",

@@ -51,6 +51,7 @@ from allsource.storage.model.groups import (
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Span, Track, write_cursor
 from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
@@ -273,8 +274,10 @@ class PartitionWorker:
                 self._newest = span.newest
                 if span.deleted:
                     _log.warning(
-                        "group %s: passing over %d deleted event(s) at positions %d to %d of %s",
-                        *(self._options.group, span.deleted, span.first, span.next - 1, track),
+                        "group %s: passing over %s at positions %d to %d of %s",
+                        self._options.group,
+                        pluralize(span.deleted, "deleted event"),
+                        *(span.first, span.next - 1, track),
                     )
                 wanted = [event for event in span.events if not is_bookkeeping(event.stream, event.type)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another

@@ -208,10 +208,10 @@ def replaced(at: int, value: object) -> list:
 
 
 SHAPES = [
-    (None, "does not hold the 1 events"),
-    ({}, "does not hold the 1 events"),
-    ([], "does not hold the 1 events"),
-    ("text", "does not hold the 1 events"),
+    (None, "does not hold the 1 event"),
+    ({}, "does not hold the 1 event"),
+    ([], "does not hold the 1 event"),
+    ("text", "does not hold the 1 event"),
     ([1], "array"),
     ([GOOD[:4]], "array"),
     ([[*GOOD, 1]], "array"),

@@ -238,9 +238,9 @@ def test_the_unmodified_record_is_valid() -> None:
         ({"kind": 255}, "kind 255"),
         ({"flags": 1}, "flags 1"),
         ({"flags": 128}, "flags 128"),
-        ({"count": 0}, "it holds 1 events, not 0"),
-        ({"count": 2}, "it holds 1 events, not 2"),
-        ({"count": 2**32 - 1}, "it holds 1 events, not 4294967295"),
+        ({"count": 0}, "it holds 1 event, not 0"),
+        ({"count": 2}, "it holds 1 event, not 2"),
+        ({"count": 2**32 - 1}, "it holds 1 event, not 4294967295"),
         ({"term": NUMBERS_END}, "too large"),
         ({"index": 2**64 - 1}, "too large"),
         ({"position": 2**63}, "too large"),
@@ -257,7 +257,7 @@ def test_an_invalid_header_is_corrupt(header: dict[str, int], says: str) -> None
 
 @pytest.mark.parametrize("kind", [NOOP, CONFIG])
 def test_only_events_are_counted(kind: int) -> None:
-    with pytest.raises(Corrupt, match=r"log record 3/9 of .*: it claims 1 events, but its kind"):
+    with pytest.raises(Corrupt, match=r"log record 3/9 of .*: it claims 1 event, but its kind"):
         decode_entry(signed({"kind": kind}, b""))
 
 
@@ -294,7 +294,7 @@ def test_a_noop_is_only_a_header() -> None:
         (of_part(1, NUMBERS_END), "unreadable heads"),
         (of_part(1, 2**64 - 1), "unreadable heads"),
         (of_part(2, 0), ">= 1"),
-        (of_part(2, 2), "chunks of 's' hold 1 events, not 2"),
+        (of_part(2, 2), "chunks of 's' hold 1 event, not 2"),
         (of_part(2, 2**64 - 1), "unreadable heads"),
         (of_part(3, bytes(15)), "16"),
         (of_part(3, bytes(17)), "16"),
