@@ -8,7 +8,6 @@ so `storage.model` defines those.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -16,9 +15,9 @@ from allsource.storage.model.answers import AppendedStream as AppendedStream
 from allsource.storage.model.answers import AppendResult as AppendResult
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.answers import make_token as make_token
+from allsource.storage.model.answers import parse_token as parse_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
-from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.pages import WITH_NOTICES as WITH_NOTICES
 from allsource.storage.model.pages import ChunkSlice as ChunkSlice
@@ -243,26 +242,3 @@ Result = (
     | ClusterView
     | Pong
 )
-
-
-_TOKEN = re.compile(r"([0-9]{1,6}):([0-9]{1,19})")
-_INDEX_MAX = 2**63 - 1
-_SHOWN_CHARS = 40
-
-
-def parse_token(token: str, partition: int) -> int:
-    """The log index in a consistency token of this partition; 0 for an empty token. Raises
-    `InvalidRequest`.
-
-    Tokens are untrusted input, and this is the only code that parses them.
-    """
-    if not token:
-        return 0
-    found = _TOKEN.fullmatch(token)
-    if found is None or int(found[2]) > _INDEX_MAX:
-        raise InvalidRequest(f"token {token[:_SHOWN_CHARS]!r} is not one that an append returned")
-    if int(found[1]) != partition:
-        raise InvalidRequest(
-            f"token {token!r} belongs to partition {found[1]}, but this read is for partition {partition}"
-        )
-    return int(found[2])

@@ -9,7 +9,6 @@ calls                  decides what one attempt's error means for the whole call
 dispatch               sends and retries calls until their deadline
 inflight               bounds the calls in flight
 paging, unpacking      reads of several pages, and bounded decompression of a page
-statistics             stream listings and partition statistics
 limits                 the size limits that a node announces
 feed                   the long polls behind subscriptions
 connection, dialler    one connection, and reconnecting; tls builds the TLS context

@@ -33,7 +33,7 @@ from allsource.storage.model.arguments import is_async, shown
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.subscriptions import Span, Track
+from allsource.storage.model.subscriptions import Span, Track, Types
 from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Start, Subscription
 
 _STALL_S_MIN = 3.0
@@ -342,8 +342,8 @@ class BlockingClient(Blocking):
         group: str,
         *,
         prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         start: Start = "beginning",
         concurrency: int = 1,
         batch: int = 0,

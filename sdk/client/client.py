@@ -24,8 +24,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from allsource.client import arguments, paging, statistics, unpacking
-from allsource.client.arguments import Consistency
+from allsource.client import arguments, paging, unpacking
 from allsource.client.calls import Call
 from allsource.client.cluster_map import Address
 from allsource.client.consuming.consumer import Consumer
@@ -40,6 +39,7 @@ from allsource.client.feed import ClientFeed
 from allsource.client.inflight import InflightLimit
 from allsource.client.opening import compare_seeds, connect_to_one, secret_hint, shut_out, two_clusters
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
+from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
 from allsource.client.same_cluster import SameCluster
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.requests import (
@@ -48,6 +48,7 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DescribeCluster,
     Lag,
+    ListStreams,
     MarkState,
     MemberShare,
     PartitionPage,
@@ -58,7 +59,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import constructor
-from allsource.storage.model import deletions
+from allsource.storage.model import deletions, queries
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.append import (
     AppendPart,
@@ -68,12 +69,13 @@ from allsource.storage.model.append import (
     policy_request,
     with_time,
 )
-from allsource.storage.model.arguments import flag, seconds, whole_number
-from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound, WrongExpectedVersion
+from allsource.storage.model.arguments import flag, whole_number
+from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
+from allsource.storage.model.queries import Consistency
 from allsource.storage.model.retention import (
     RESUMED,
     PolicyArguments,
@@ -82,13 +84,11 @@ from allsource.storage.model.retention import (
     policies_of,
     policy_chunks,
 )
-from allsource.storage.model.subscriptions import selection_of
+from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
-PAGE_EVENTS = 1000
-"""The page size of the iterators."""
 PACKED_PAGE_EVENTS = 4000
 """The page size of `scan_pages`. A page of bulk appends then spans several log entries, which reduces the
 node's work for each event."""
@@ -150,7 +150,7 @@ class Client:
         )
         self._secret_hint = secret_hint(secret)
         self._config = replace(config, origins=self._cluster)
-        self._timeout_s = seconds("timeout_s", timeout_s, arguments.TIMEOUT_S_MAX)
+        self._timeout_s = queries.timeout_of(timeout_s)
         self._inflight = InflightLimit(
             whole_number("inflight_max", inflight_max),
             whole_number("inflight_bytes_max", inflight_bytes_max),
@@ -249,7 +249,7 @@ class Client:
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         part = append_part(stream, events, expected_version, compress=self._compress)
         del events  # already packed; the garbage collector need not scan them while the call waits
-        request = arguments.append_of((part,), expected_tag, marks)
+        request = queries.append_of((part,), expected_tag, marks)
         dispatcher = self._open_dispatcher()
         partition = partition_of(stream, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
@@ -272,8 +272,8 @@ class Client:
         between the partition's newest timestamp and now.
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        packed = arguments.packed_parts(parts, compress=self._compress)
-        request = arguments.append_of(packed, expected_tag, marks)
+        packed = queries.packed_parts("parts", parts, compress=self._compress)
+        request = queries.append_of(packed, expected_tag, marks)
         if timestamp is not None:
             request = with_time(request, max(0, as_microseconds(timestamp)))
         dispatcher = self._open_dispatcher()
@@ -294,7 +294,7 @@ class Client:
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         dispatcher = self._open_dispatcher()
-        request = arguments.marks_alone(partition, marks, dispatcher.map.partitions)
+        request = queries.marks_alone(partition, marks, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
 
     async def truncate(
@@ -353,11 +353,10 @@ class Client:
         `WrongExpectedVersion` if the policies have changed since.
         """
         new, known = policies_of(policies), None if replacing is None else policies_of(replacing)
-        old, version, _ = await self._policies(timeout_s)
-        if known not in (None, old):
-            raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", version)
-        if new != old:
-            request = policy_request(new, new_event_id(), ANY if known is None else version)
+        stored = await self._policies(timeout_s)
+        stored.check(known)
+        if new != stored.policies:
+            request = policy_request(new, new_event_id(), ANY if known is None else stored.version)
             await self._append_reserved(request, timeout_s)
 
     async def is_retention_suspended(self, *, timeout_s: float | None = None) -> bool:
@@ -372,9 +371,8 @@ class Client:
         Raises `WrongExpectedVersion` if they are not the `expected` ones, or change during the call.
         """
         known = None if expected is None else policies_of(expected)
-        policies, version, suspended = await self._policies(timeout_s)
-        if known not in (None, policies):
-            raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", version)
+        policies, version, suspended = stored = await self._policies(timeout_s)
+        stored.check(known)
         if suspended:
             part = AppendPart(POLICY_STREAM, version, policy_chunks(policies, new_event_id(), RESUMED))
             await self._append_reserved(AppendRequest((part,)), timeout_s)
@@ -436,36 +434,32 @@ class Client:
         stream: str,
         *,
         from_version: int | None = None,
-        limit: int = 100,
+        limit: int | None = 100,
         backward: bool = False,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         as_of: datetime | None = None,
         consistency: Consistency = "linearizable",
         token: str = "",
         timeout_s: float | None = None,
     ) -> StreamEvents:
         """Read one page of a stream, with at most `limit` events. `next_from` is where the next page
-        starts.
+        starts. With `limit=None`, the result has the events of all pages, up to the stream's current end.
 
         The read starts at `from_version`, by default at the first event (the newest, if `backward`).
-        `types` and `not_types` filter it; a filtered page may be short or empty and still have a next page.
-        `as_of` leaves out later events. A `"linearizable"` read sees every append that was acknowledged
-        before. A `"local"` read goes to any replica and may lag, but always sees the append that returned
-        `token`. Raises `NotFound` if the stream does not exist.
+        `types` selects event types and `not_types` excludes them; an empty list or None means no filter.
+        A filtered page may be short or empty and still have a next page. `as_of` leaves out later events.
+        A `"linearizable"` read sees every append that was acknowledged before. A `"local"` read goes to any
+        replica and may lag, but always sees the append that returned `token`. Raises `NotFound` if the
+        stream does not exist.
         """
-        request = arguments.stream_read(
-            stream,
-            from_version,
-            limit,
-            backward=backward,
-            types=types,
-            not_types=not_types,
-            as_of=as_of,
-            consistency=consistency,
-            token=token,
+        size = queries.limit_of(limit)
+        read = queries.stream_read(
+            stream, from_version, size, backward, types, not_types, as_of, consistency, token
         )
-        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
+        if limit is None:
+            return await paging.collect(read, self._sender(timeout_s), unpacking.stream_events)
+        call = await self._start(read, arguments.timeout(timeout_s, self._timeout_s))
         return unpacking.stream_events(await call.future, call)
 
     async def stream_info(
@@ -477,7 +471,7 @@ class Client:
         timeout_s: float | None = None,
     ) -> StreamInfo:
         """Read a stream's metadata. Raises `NotFound` if the stream does not exist."""
-        request = arguments.stream_facts(stream, consistency=consistency, token=token)
+        request = queries.stream_info_read(stream, consistency, token)
         call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
         return unpacking.info_of(await call.future)
 
@@ -487,39 +481,34 @@ class Client:
         *,
         from_version: int | None = None,
         backward: bool = False,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         as_of: datetime | None = None,
         consistency: Consistency = "linearizable",
         token: str = "",
         page: int = PAGE_EVENTS,
     ) -> AsyncGenerator[Event, None]:
-        """Iterate over every event of a stream. The next page is prefetched. Raises `EventsDeleted` if
-        events are deleted before the iteration reaches them."""
-        first = arguments.stream_read(
-            stream,
-            from_version,
-            page,
-            backward=backward,
-            types=types,
-            not_types=not_types,
-            as_of=as_of,
-            consistency=consistency,
-            token=token,
-            limit_name="page",
+        """Iterate over a stream's events, up to its current end. The arguments are as in `read_stream`.
+
+        `page` events are fetched at a time, and the next page is prefetched. Raises `EventsDeleted` if
+        events are deleted before the iteration reaches them.
+        """
+        size = whole_number("page", page)
+        first = queries.stream_read(
+            stream, from_version, size, backward, types, not_types, as_of, consistency, token
         )
-        return paging.whole_stream(first, lambda read: self._start(read, self._timeout_s))
+        return paging.whole_stream(first, self._send)
 
     async def read_partition(
         self,
         partition: int,
         *,
         from_position: int | None = None,
-        limit: int = PAGE_EVENTS,
+        limit: int | None = PAGE_EVENTS,
         backward: bool = False,
         prefix: str = "",
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         since: datetime | None = None,
         until: datetime | None = None,
         consistency: Consistency = "linearizable",
@@ -530,33 +519,35 @@ class Client:
 
         The read starts at `from_position`, by default at the first event (the newest, if `backward`).
         `prefix`, `types`, `not_types`, `since` and `until` filter it. A node scans a bounded amount for
-        each page, so a filtered page may be short or empty and still have a next page.
+        each page, so a filtered page may be short or empty and still have a next page. The other
+        arguments are as in `read_stream`.
         """
-        request = arguments.partition_read(
+        size = queries.limit_of(limit)
+        read = queries.partition_read(
             partition,
             from_position,
-            limit,
-            backward=backward,
-            prefix=prefix,
-            types=types,
-            not_types=not_types,
-            since=since,
-            until=until,
-            consistency=consistency,
-            token=token,
+            size,
+            backward,
+            prefix,
+            types,
+            not_types,
+            since,
+            until,
+            consistency,
+            token,
         )
-        wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        return await paging.next_events(request, self._start, unpacking.partition_events, wait_s)
+        send = self._sender(timeout_s)
+        return await paging.collect(read, send, unpacking.partition_events, one_page=limit is not None)
 
     async def read_tag(
         self,
         tag: str,
         *,
         from_number: int | None = None,
-        limit: int = 100,
+        limit: int | None = 100,
         backward: bool = False,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         consistency: Consistency = "linearizable",
         token: str = "",
         timeout_s: float | None = None,
@@ -567,18 +558,10 @@ class Client:
         The read starts at `from_number`, by default at the first event (the newest, if `backward`). The
         other arguments are as in `read_stream`. An unused tag has no events, and its last number is 0.
         """
-        request = arguments.tag_read(
-            tag,
-            from_number,
-            limit,
-            backward=backward,
-            types=types,
-            not_types=not_types,
-            consistency=consistency,
-            token=token,
-        )
-        wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        return await paging.next_events(request, self._start, unpacking.tag_events, wait_s)
+        size = queries.limit_of(limit)
+        read = queries.tag_read(tag, from_number, size, backward, types, not_types, consistency, token)
+        send = self._sender(timeout_s)
+        return await paging.collect(read, send, unpacking.tag_events, one_page=limit is not None)
 
     async def read_mark(
         self,
@@ -600,8 +583,8 @@ class Client:
         partitions: Iterable[int] | None = None,
         *,
         prefix: str = "",
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         since: datetime | None = None,
         until: datetime | None = None,
         consistency: Consistency = "linearizable",
@@ -612,17 +595,9 @@ class Client:
 
         Each partition is in order, and partitions interleave. The filters are as in `read_partition`.
         """
-        first = arguments.partition_read(
-            0,
-            None,
-            page,
-            prefix=prefix,
-            types=types,
-            not_types=not_types,
-            since=since,
-            until=until,
-            consistency=consistency,
-            limit_name="page",
+        size = whole_number("page", page)
+        first = queries.partition_read(
+            0, None, size, False, prefix, types, not_types, since, until, consistency
         )
         return paging.events_of(self._scan(partitions, first))
 
@@ -634,17 +609,17 @@ class Client:
         page: int = PACKED_PAGE_EVENTS,
     ) -> AsyncGenerator[PartitionPage, None]:
         """Like `scan`, but yields packed pages. `.events()` unpacks one, and `.batch()` gives columns."""
-        first = arguments.partition_read(0, None, page, consistency=consistency, limit_name="page")
+        first = queries.partition_read(0, None, whole_number("page", page), consistency=consistency)
         return paging.without_calls(self._scan(partitions, first))
 
     def _scan(
         self, partitions: Iterable[int] | None, first: ReadPartition
     ) -> AsyncGenerator[paging.FetchedPage, None]:
-        chosen = arguments.partition_numbers(partitions)
+        chosen = queries.partition_numbers(partitions)
         return paging.scan(
             lambda: range(self._open_dispatcher().map.partitions) if chosen is None else chosen,
             first,
-            lambda read: self._start(read, self._timeout_s),
+            self._send,
         )
 
     async def list_streams(
@@ -662,13 +637,11 @@ class Client:
 
         `consistency` is as in `read_stream`.
         """
-        first = arguments.streams_list(prefix, after, limit, consistency=consistency)
-        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        size, local, send = queries.limit_of(limit), queries.is_local(consistency), self._sender(timeout_s)
         count = self._open_dispatcher().map.partitions
-        if partition is not None:
-            arguments.check_partition(partition, count)
+        queries.streams_read(partition, prefix, after, size, count)
         partitions = partitions_of(prefix, count) if partition is None else [partition]
-        return await statistics.list_streams(self._start, first, partitions, wait_s)
+        return await paging.list_streams(send, ListStreams(0, prefix, after, size, local), partitions)
 
     async def partition_stats(
         self,
@@ -678,10 +651,9 @@ class Client:
         timeout_s: float | None = None,
     ) -> PartitionStats:
         """Return statistics of a partition and its streams. The node scans them page by page."""
-        asked = ReadStats(partition, local=arguments.is_local(consistency))
-        wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        arguments.check_partition(partition, self._open_dispatcher().map.partitions)
-        return await statistics.partition_stats(self._start, asked, wait_s)
+        request, send = ReadStats(partition, local=queries.is_local(consistency)), self._sender(timeout_s)
+        queries.checked_partition(partition, self._open_dispatcher().map.partitions)
+        return await paging.partition_stats(send, request)
 
     def subscribe(
         self,
@@ -690,8 +662,8 @@ class Client:
         tag: str | None = None,
         partition: int | None = None,
         prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
@@ -725,8 +697,8 @@ class Client:
         group: str,
         *,
         prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         start: Start = "beginning",
         concurrency: int = 1,
         batch: int = 0,
@@ -821,6 +793,14 @@ class Client:
         if not self._inflight.try_enter(_READ_BYTES):
             wait_s = await self._wait_for_capacity(_READ_BYTES, wait_s)
         return dispatcher.start(request, partition, wait_s, _READ_BYTES, local=local)
+
+    def _send(self, request: ReadRequest) -> Awaitable[Call]:
+        return self._start(request, self._timeout_s)
+
+    def _sender(self, timeout_s: float | None) -> paging.Send:
+        """A function that sends the reads of one call, which share its timeout."""
+        deadline = paging.Deadline(arguments.timeout(timeout_s, self._timeout_s))
+        return lambda request: self._start(request, deadline.left_s())
 
     async def _wait_for_capacity(self, size: int, wait_s: float) -> float:
         """Wait for the in-flight limit, and return what is left of `wait_s`."""

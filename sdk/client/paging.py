@@ -1,8 +1,8 @@
-"""Pagination for the client's iterators.
+"""The client's reads of several pages: events, stream listings and partition statistics.
 
-The next page is requested before the current one is yielded, and a scan reads several partitions at once. A
-read stops at the end that its first page reported, whatever is appended meanwhile. A page that does not
-advance also stops it, because it would be requested forever.
+An iterator requests the next page before it yields the current one, and a scan reads several partitions at
+once. A read stops at the end that its first page reported, whatever is appended meanwhile. A page that does
+not advance also stops it, because it would be requested forever.
 
 A stream's iteration never leaves a hole: it raises `EventsDeleted` if events are deleted ahead of it.
 """
@@ -11,24 +11,55 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
-from allsource.client.pages import PartitionEvents, TagEvents
+from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.unpacking import checked, stream_events, wanted_of
-from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, ReadStream, ReadTag, read_from
+from allsource.cluster.protocol.listing import MergedStreams
+from allsource.cluster.protocol.requests import ListStreams, ReadRequest, ReadStats, StatsPage, StreamsPage
 from allsource.cluster.protocol.subscriptions import deleted_at
-from allsource.storage.model.errors import EventsDeleted, NotFound
+from allsource.storage.model.answers import PartitionStats, StreamInfo
+from allsource.storage.model.errors import NotFound, overtaken
 from allsource.storage.model.events import Event
+from allsource.storage.model.pages import (
+    Page,
+    PageRead,
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    StreamPage,
+    newest_of,
+    read_from,
+)
 
+PAGE_EVENTS = 1000
+"""The page size of the iterators, and of reads without a limit."""
 PAGES_AHEAD = 16
 """Partitions that a scan reads at the same time."""
 
-_Events = TypeVar("_Events", PartitionEvents, TagEvents)
+Send: TypeAlias = Callable[[ReadRequest], Awaitable[Call]]
+"""Sends the request for one page."""
+_Events = TypeVar("_Events", StreamEvents, PartitionEvents, TagEvents)
+
+
+class Deadline:
+    """The timeout of a call that sends several requests. It begins with the first one."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._began: float | None = None
+
+    def left_s(self) -> float:
+        """The timeout of a request that is sent now."""
+        now = asyncio.get_running_loop().time()
+        if self._began is None:
+            self._began = now
+        return max(0.0, self._timeout_s - (now - self._began))
 
 
 class FetchedPage(NamedTuple):
@@ -47,10 +78,8 @@ class _PendingPage(NamedTuple):
     end: int
 
 
-async def whole_stream(
-    first: ReadStream, start: Callable[[ReadStream], Awaitable[Call]]
-) -> AsyncGenerator[Event, None]:
-    """Every event of a stream from the first page on; `start` sends a read."""
+async def whole_stream(first: ReadStream, start: Send) -> AsyncGenerator[Event, None]:
+    """Every event of a stream from the first page on."""
     ahead = deque([await start(first)])
     end = begin = 0
     try:
@@ -83,49 +112,49 @@ def _check_not_deleted(read: ReadStream, begin: int, end: int, first_version: in
     """Raise `EventsDeleted` if a stream that now begins at `first_version` has lost events that `read` or
     later pages would have returned. The iteration began with the versions from `begin` to `end`."""
     low, high = (read.from_version, end) if read.forward else (begin, read.from_version)
-    if (count := min(high + 1, first_version) - low) > 0:
-        raise EventsDeleted(
-            f"{count} event(s) of stream {read.stream!r} from version {low} on were deleted while it was"
-            " being read; read it again",
-            stream=read.stream,
-            count=count,
-            first_version=first_version,
-        )
+    if low <= high and low < first_version:
+        raise overtaken(read.stream, low, first_version, high)
 
 
-async def next_events(
-    read: ReadPartition | ReadTag,
-    start: Callable[[Any, float], Awaitable[Call]],
-    unpack: Callable[[Any, Call], _Events],
-    wait_s: float,
+async def collect(
+    read: PageRead, start: Send, unpack: Callable[[Any, Call], _Events], *, one_page: bool = False
 ) -> _Events:
-    """One page of a partition or tag. Without a filter, the read continues past pages that deletions have
-    left empty, because callers take an empty page for the end."""
-    deadline, deleted = asyncio.get_running_loop().time() + wait_s, 0
+    """Up to `read.limit` events from this read's page and the following ones, as one page. If a truncation
+    overtakes a stream's read, the result has only the events that are left, so it has no hole.
+
+    With `one_page`, it stops at the first page, unless the read has no filter and deletions have left that
+    page empty: callers take such a page for the end.
+    """
+    events: list[Event] = []
+    limit, end, deleted = read.limit, 0, 0
     while True:
-        call = await start(read, wait_s)
-        page = await call.future
+        call = await start(read if one_page else read._replace(limit=min(limit - len(events), PAGE_EVENTS)))
+        page: Page = await call.future
         found = unpack(page, call)
-        deleted += found.deleted
-        is_last = not found.next_from or (
-            isinstance(page, PartitionPage) and page.next_from > page.last_position
-        )
-        if found.events or not page.slices or is_last or _is_filtered(read):
-            return found if deleted == found.deleted else replace(found, deleted=deleted)
-        if position := read[1]:
-            check_advance(*((position, found.next_from) if read.forward else (found.next_from, position)))
-        read = read_from(read, found.next_from)  # type: ignore[assignment]  # it keeps the kind of read
-        wait_s = max(0.0, deadline - asyncio.get_running_loop().time())
+        if isinstance(page, StreamPage) and page.first_version > 1:
+            left = [event for event in events if event.version >= page.first_version]
+            events, deleted = left, deleted + len(events) - len(left)
+        events += found.events
+        end, deleted = end or newest_of(page), deleted + found.deleted
+        is_last = not page.next_from or (read.forward and page.next_from > end)
+        is_enough = (events or not page.slices or _is_filtered(read)) if one_page else len(events) >= limit
+        if is_last or is_enough:
+            if (len(events), deleted) == (len(found.events), found.deleted):
+                return found
+            return replace(found, events=events[:limit], deleted=deleted)
+        if number := read[1]:
+            check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
+        read = read_from(read, page.next_from)
 
 
-def _is_filtered(read: ReadPartition | ReadTag) -> bool:
+def _is_filtered(read: PageRead) -> bool:
     return bool(read.types or read.not_types or (isinstance(read, ReadPartition) and read.prefix))
 
 
 async def scan(
     partitions: Callable[[], Iterable[int]],
     first: ReadPartition,
-    start: Callable[[ReadPartition], Awaitable[Call]],
+    start: Send,
 ) -> AsyncGenerator[FetchedPage, None]:
     """Every page of these partitions, with its call. `first` is the template for every read."""
     todo = deque((partition, 1, 0) for partition in partitions())
@@ -164,6 +193,59 @@ async def without_calls(
     async with aclosing(pages):
         async for call, found in pages:
             yield checked(found, call)
+
+
+async def list_streams(start: Send, first: ListStreams, partitions: Sequence[int]) -> list[StreamInfo]:
+    """Merge the streams of these partitions into one sorted list."""
+    merged = MergedStreams(first, partitions)
+    while requests := merged.questions():
+        merged.answered(await _pages(start, requests))
+    return merged.streams
+
+
+async def partition_stats(start: Send, request: ReadStats) -> PartitionStats:
+    """Read every page of a partition's statistics, and add them up."""
+    pages: list[StatsPage] = []
+    while not pages or pages[-1].next_after:
+        pages += await _pages(start, [request])
+        request = request._replace(after=pages[-1].next_after)
+    return _total(request.partition, pages)
+
+
+async def _pages(start: Send, requests: Sequence[ListStreams | ReadStats]) -> list[Any]:
+    """Send these requests concurrently and return their pages."""
+    calls: list[Call] = []
+    try:
+        for request in requests:
+            calls.append(await start(request))
+        pages = [await call.future for call in calls]
+        for request, page in zip(requests, pages, strict=True):
+            _check_page(request, page)
+        return pages
+    finally:
+        abandon(calls)
+
+
+def _check_page(request: ListStreams | ReadStats, page: StreamsPage | StatsPage) -> None:
+    """Reject a page that does not advance, which would be requested forever."""
+    advances = not page.next_after or page.next_after.encode() > request.after.encode()
+    if page.partition != request.partition or not advances:
+        raise UnreadableAnswer("a node answered with a page of streams that does not advance")
+
+
+def _total(partition: int, pages: Sequence[StatsPage]) -> PartitionStats:
+    streams = sum(page.stream_count for page in pages)
+    events = sum(page.total_events for page in pages)
+    some = [page for page in pages if page.stream_count]
+    return PartitionStats(
+        partition=partition,
+        stream_count=streams,
+        total_events=events,
+        avg_events_per_stream=events / streams if streams else 0.0,
+        max_events_per_stream=max((page.max_events_per_stream for page in some), default=0),
+        oldest_update_us=min((page.oldest_update_us for page in some), default=None),
+        newest_update_us=max((page.newest_update_us for page in some), default=None),
+    )
 
 
 def check_advance(low: int, high: int) -> None:

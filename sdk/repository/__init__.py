@@ -8,13 +8,12 @@
         await events.append_to_stream("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
 
 A program that uses only this API can move from an embedded store (`memory://`, `rocksdb:`, `postgresql:`)
-to a cluster (`allsource:`) by changing the address. Its reads are linearizable and return lists.
-Consistency tokens, local reads and consumer groups need a `Client`.
+to a cluster (`allsource:`) by changing the address. Its calls take the arguments of a `Client`'s, and its
+reads return lists. Consumer groups need a `Client`.
 
 cluster   `ClusterRepository`, an `EventStreamRepository` over a cluster
 blocking  `BlockingRepository`, the synchronous form of any repository
 address   parses `allsource://` addresses without revealing the secret (pure)
-link      the client behind a `ClusterRepository`
 
 `allsource.storage` and `allsource.client` must not import each other, so they meet in this package.
 `allsource.storage.repository` loads it by name for an `allsource:` address.

@@ -5,31 +5,77 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import NamedTuple, Self
 
+from allsource.client import paging, unpacking
+from allsource.client.calls import Call
+from allsource.client.client import Client
 from allsource.client.tls import tls_context
+from allsource.cluster.protocol.requests import ReadRequest
 from allsource.repository.address import read_cluster_address
-from allsource.repository.link import Link
-from allsource.storage.embedded.queries import NO_LIMIT, StreamsRead
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, ScavengeResult, StreamInfo
 from allsource.storage.model.append import (
     AppendRequest,
-    check_expected_tag,
-    check_marks,
     partition_of_append,
 )
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event
-from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.pages import PageRead
+from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import EntityId
+from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
 from allsource.storage.subscriptions.subscription import Feed
+
+
+class _Options(NamedTuple):
+    """The options of the repository's call in progress, which apply to each of its requests."""
+
+    deadline: paging.Deadline | None = None
+    consistency: Consistency = "linearizable"
+    token: str = ""
+
+    def timeout_s(self) -> float | None:
+        """The timeout of a request that is sent now; None for the client's default."""
+        return None if self.deadline is None else max(self.deadline.left_s(), _TIMEOUT_S_MIN)
+
+
+_TIMEOUT_S_MIN = 0.001
+_OPTIONS = ContextVar("options", default=_Options())  # noqa: B039 (a tuple is immutable)
+
+
+class _Link(Client):
+    """A client that takes the requests that a repository has already built."""
+
+    @property
+    def partition_count(self) -> int:
+        """The cluster's number of partitions; raises `Unavailable` before it is opened."""
+        return self._open_dispatcher().map.partitions
+
+    @property
+    def founding_id(self) -> str:
+        """The founding id of the cluster; empty until a node has told it."""
+        return self._cluster.founding_id
+
+    def feed(self, prefix: str) -> Feed:
+        """The source of a subscription to streams with this prefix."""
+        return self._feed.among(prefix)
+
+    def send_append(self, request: AppendRequest, partition: int) -> Awaitable[AppendResult]:
+        """Send an append that is already validated."""
+        timeout_s = _OPTIONS.get().timeout_s() or self._timeout_s
+        return self._append(self._open_dispatcher(), request, partition, timeout_s)
+
+    def send_read(self, request: ReadRequest) -> Awaitable[Call]:
+        """Send the request for one page."""
+        return self._start(request, _OPTIONS.get().timeout_s() or self._timeout_s)
 
 
 class ClusterRepository(EventStreamRepository):
@@ -39,7 +85,8 @@ class ClusterRepository(EventStreamRepository):
     that was acknowledged before. An append without a response is retried with the same ids until
     `timeout_s`. It then raises `OutcomeUnknown`, or `Unavailable` if it certainly had no effect.
 
-    The nodes' limits and clocks apply. A read can name at most 256 `types`.
+    The nodes' limits and clocks apply. A call's own `timeout_s` covers all its requests, and `consistency`
+    and `token` are as in `Client.read_stream`.
     """
 
     def __init__(
@@ -60,8 +107,8 @@ class ClusterRepository(EventStreamRepository):
         self._founding_id = founding_id
         """Once known, it also holds for the next `async with`."""
 
-        def connect() -> Link:
-            return Link(
+        def connect() -> _Link:
+            return _Link(
                 self._addresses,
                 secret=secret,
                 cluster_id=cluster_id,
@@ -71,9 +118,9 @@ class ClusterRepository(EventStreamRepository):
                 founding_id=self._founding_id,
             )
 
-        self._connect: Callable[[], Link] = connect
+        self._connect: Callable[[], _Link] = connect
         self._is_entered = False
-        self._opened: Link | None = None
+        self._opened: _Link | None = None
         connect()  # validates the arguments now, without connecting
 
     def __repr__(self) -> str:
@@ -108,27 +155,39 @@ class ClusterRepository(EventStreamRepository):
         return self._link.partition_count
 
     @property
-    def _link(self) -> Link:
+    def _link(self) -> _Link:
         if self._opened is None:
             raise StorageFault("this repository is not open; use it in `async with`")
         return self._opened
+
+    @asynccontextmanager
+    async def _with_options(
+        self, timeout_s: float | None, consistency: Consistency, token: str, *, writes: bool
+    ) -> AsyncIterator[None]:
+        """The client enforces the timeout, because it knows whether a request may have had an effect."""
+        deadline = None if timeout_s is None else paging.Deadline(timeout_s)
+        before = _OPTIONS.set(_Options(deadline, consistency, token))
+        try:
+            yield
+        finally:
+            _OPTIONS.reset(before)
+
+    def _last_index(self, partition: int) -> int:
+        """The replica that serves a read waits for the token's append."""
+        return NUMBER_MAX
 
     # -- appending
 
     async def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
-        partition = partition_of_append(request, self.partition_count)
-        # The leader validates everything, but numbers that a message cannot hold never reach it.
-        check_marks(request.marks)
-        if request.expected_tag != ANY:
-            check_expected_tag(request)
-        return await self._append(partition, request, ())
+        """The leader applies its own limits."""
+        return await self._append(partition_of_append(request, self.partition_count), request, ())
 
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        return await self._link.send(request, partition)
+        return await self._link.send_append(request, partition)
 
     async def scavenge(self) -> ScavengeResult:
         """Raises `InvalidRequest`, which says what to do instead."""
@@ -140,10 +199,26 @@ class ClusterRepository(EventStreamRepository):
     # -- reading
 
     async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
-        return await self._link.collect(read) if read.limit else []
+        send = self._link.send_read
+        if isinstance(read, ReadStream):
+            return (await paging.collect(read, send, unpacking.stream_events)).events
+        if isinstance(read, ReadTag):
+            return (await paging.collect(read, send, unpacking.tag_events)).events
+        return (await paging.collect(read, send, unpacking.partition_events)).events
+
+    def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
+        # The link is looked up when the iteration begins, which is when a closed repository raises.
+        return paging.whole_stream(read, lambda request: self._link.send_read(request))
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
-        found = await self._link.read_mark(partition, name)
+        options = _OPTIONS.get()
+        found = await self._link.read_mark(
+            partition,
+            name,
+            consistency=options.consistency,
+            token=options.token,
+            timeout_s=options.timeout_s(),
+        )
         return MarkAt(found.position, found.generation, found.index, 0) if found.index else None
 
     def _feed(self, prefix: str) -> Feed:
@@ -159,17 +234,23 @@ class ClusterRepository(EventStreamRepository):
             "(`allsource checkpoint NAME`), and `allsource restore` creates a new cluster from them"
         )
 
-    # -- facts
+    # -- stream metadata
 
     async def _stream_info(self, stream: EntityId) -> StreamInfo:
-        return await self._link.stream_info(stream)
+        options = _OPTIONS.get()
+        return await self._link.stream_info(
+            stream, consistency=options.consistency, token=options.token, timeout_s=options.timeout_s()
+        )
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
+        options = _OPTIONS.get()
         return await self._link.list_streams(
             partition=wanted.partition,
             prefix=wanted.prefix,
             after=wanted.after,
-            limit=None if wanted.most == NO_LIMIT else wanted.most,
+            limit=None if wanted.limit == NO_LIMIT else wanted.limit,
+            consistency=options.consistency,
+            timeout_s=options.timeout_s(),
         )
 
     async def count_streams(self) -> int:
@@ -177,7 +258,10 @@ class ClusterRepository(EventStreamRepository):
         return sum(one.stream_count for one in stats)
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
-        return await self._link.partition_stats(partition)
+        options = _OPTIONS.get()
+        return await self._link.partition_stats(
+            partition, consistency=options.consistency, timeout_s=options.timeout_s()
+        )
 
 
 def open_cluster(address: str) -> ClusterRepository:

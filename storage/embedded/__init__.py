@@ -2,7 +2,6 @@
 
 Modules
     stream_repository  `EventStreamRepository`, the API that all backends share
-    queries            validated read arguments, the same for all backends
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
     scavenging         when a repository applies retention policies and removes deleted data
     log_scavenging     how `log_repository` does it

@@ -24,7 +24,6 @@ from allsource.config.schema import Limits
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_scavenging import Host, LogScavenging
-from allsource.storage.embedded.queries import StreamsRead
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
@@ -86,6 +85,7 @@ from allsource.storage.model.partition import (
     partition_of,
     partition_of_tag,
 )
+from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import Track
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
@@ -251,6 +251,9 @@ class LogRepository(EventStreamRepository):
 
     # -- reading
 
+    def _last_index(self, partition: int) -> int:
+        return self._end(partition).last_index if partition < self.partition_count else 0
+
     def _lineage(self, track: Track) -> Lineage:
         kind, partition, name = track
         read: PageRead = ReadPartition(partition)
@@ -282,6 +285,7 @@ class LogRepository(EventStreamRepository):
         storage, partition, most = self._storage, self._partition_of(read), read.limit
         found: list[Event] = []
         end, newest, dropped, position = self._end(partition), 0, 0, 0
+        hides_records = isinstance(read, ReadPartition) and not records and read.prefix[:1] != OWN
         try:
             while len(found) < most:
                 self._reader.last_positions[partition] = end.last_index, end.next_position - 1
@@ -289,8 +293,8 @@ class LogRepository(EventStreamRepository):
                 events = page.events()
                 if events:
                     position = max(position, events[0].position, events[-1].position)
-                wanted = of_types(events, read.types, ()) if read.types else events
-                if isinstance(page, PartitionPage) and not records and _has_system_streams(page):
+                wanted = of_types(events, read.types, read.not_types)
+                if isinstance(page, PartitionPage) and hides_records and _has_system_streams(page):
                     wanted = [event for event in wanted if not is_unlisted(event.stream)]
                 found += wanted
                 if len(found) >= most or not page.next_from:
@@ -344,7 +348,7 @@ class LogRepository(EventStreamRepository):
         if wanted.partition is not None:
             return await self._streams_of(wanted.partition, wanted)
         pages = [await self._streams_of(partition, wanted) for partition in range(self.partition_count)]
-        return list(heapq.merge(*pages, key=lambda info: info.stream.encode()))[: wanted.most]
+        return list(heapq.merge(*pages, key=lambda info: info.stream.encode()))[: wanted.limit]
 
     async def _streams_of(self, partition: int, wanted: StreamsRead) -> list[StreamInfo]:
         storage = self._storage
@@ -355,12 +359,12 @@ class LogRepository(EventStreamRepository):
             infos, after, index = self._reader.streams(partition, prefix, after, most, NUMBER_MAX)
             found += infos
             await self._wait_until_durable(partition, max(index, self._record_index(partition)))
-            if not after or len(found) >= wanted.most:
+            if not after or len(found) >= wanted.limit:
                 break
             most = min(2 * most, _PAGE)  # deleted streams took up the page
             await asyncio.sleep(0)
             self._still(storage)
-        return found[: wanted.most]
+        return found[: wanted.limit]
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
         """Compute the statistics by scanning the heads of the partition's streams."""
@@ -408,11 +412,7 @@ class LogRepository(EventStreamRepository):
         return 0 if view is None else view.bound
 
     def _partition_of(self, read: PageRead) -> int:
-        if isinstance(read, ReadStream):
-            return self._holder_of(read.stream)
-        if isinstance(read, ReadTag):
-            return partition_of_tag(read.tag, self.partition_count)
-        return read.partition
+        return self._holder_of(read.stream) if isinstance(read, ReadStream) else super()._partition_of(read)
 
     def _holder_of(self, stream: str) -> int:
         """The partition that holds a stream. Log format 1 hashed `$cluster` and `$audit` like any name."""

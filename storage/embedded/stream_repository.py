@@ -8,6 +8,9 @@ could undo.
 A stream exists from its first event on, even if truncation leaves it empty. Every method of every backend
 raises `NotFound` for a missing or deleted stream, and `StreamDeleted` for one that was deleted forever.
 
+A call that `Client` has too takes the same arguments with the same meaning. Only a read of a page differs:
+it returns a list that is shorter than `limit` only at the end, and its default limit is 1000.
+
 A repository belongs to one event loop. Other threads must call it through
 `asyncio.run_coroutine_threadsafe`. `storage.repository` opens one by URL. `log_repository` implements it
 for memory and RocksDB, and `postgres.repository` for PostgreSQL.
@@ -18,7 +21,8 @@ from __future__ import annotations
 import asyncio
 import heapq
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
@@ -26,32 +30,31 @@ from time import time_ns
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
+from allsource.config import compat
 from allsource.config.schema import Limits
-from allsource.storage.embedded.queries import (
-    StreamsRead,
-    checked_partition,
-    checked_types,
-    partition_read,
-    stream_read,
-    tag_read,
-)
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, Scavenger, ScavengeResult
-from allsource.storage.model import deletions
-from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
+from allsource.storage.model import deletions, queries
+from allsource.storage.model.answers import (
+    AppendResult,
+    PartitionStats,
+    StreamAppend,
+    StreamInfo,
+    parse_token,
+)
 from allsource.storage.model.append import (
-    AppendPart,
     AppendRequest,
-    append_request,
     check_append,
     deletion_request,
     partition_of_append,
+    policy_request,
 )
-from allsource.storage.model.arguments import is_deprecated_zero, shown
+from allsource.storage.model.arguments import shown, text, whole_number
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
+    HistoryChanged,
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
@@ -68,31 +71,38 @@ from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
     check_name,
+    partition_of,
     partition_of_tag,
 )
+from allsource.storage.model.queries import Consistency, StreamsRead, checked_partition, page_size
 from allsource.storage.model.retention import (
     Policies,
     PolicyArguments,
     RetentionPolicy,
+    StoredPolicies,
     policies_of,
-    policy_chunks,
-    stored_policies,
 )
 from allsource.storage.model.streams import EventStream
-from allsource.storage.model.subscriptions import Track, selection_of
+from allsource.storage.model.subscriptions import Track, Types, selection_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Tracks
 from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Start, Subscription
 
 _PAGE_EVENTS = 100
-"""The page size of iterators. `read_all` holds one page for each partition."""
+"""The default page size of iterators. `scan` holds one page for each partition."""
 _OWN_LIMITS = Limits()
 """Limits that an application has lowered for its events do not apply to deletions and policies."""
+_NO_OPTIONS = nullcontext()
 
 
 class EventStreamRepository(ABC):
     """An event store with atomic, durable, idempotent appends. It belongs to one event loop. Use it in
-    `async with`."""
+    `async with`.
+
+    A call with `timeout_s` raises `Unavailable` when that time is up, or `OutcomeUnknown` if it writes. By
+    default, the calls of an embedded store have no timeout. Such a store has one replica, so `consistency`
+    makes no difference, and every read sees the append that returned `token`.
+    """
 
     _compresses: ClassVar[bool] = True
     """Whether events are compressed. False where compression saves no disk space."""
@@ -132,6 +142,51 @@ class EventStreamRepository(ABC):
     @abstractmethod
     def partition_count(self) -> int:
         """The number of partitions over which streams are distributed."""
+
+    def _call(
+        self,
+        timeout_s: float | None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        *,
+        writes: bool = False,
+    ) -> AbstractAsyncContextManager[None]:
+        """Validate the options of a call, and apply them inside the block."""
+        if timeout_s is None and consistency == "linearizable" and not token:
+            return _NO_OPTIONS
+        queries.is_local(consistency)
+        timeout_s = None if timeout_s is None else queries.timeout_of(timeout_s)
+        return self._with_options(timeout_s, consistency, token, writes=writes)
+
+    @asynccontextmanager
+    async def _with_options(
+        self, timeout_s: float | None, consistency: Consistency, token: str, *, writes: bool
+    ) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(timeout_s) as timeout:
+                yield
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            if writes:
+                raise OutcomeUnknown(
+                    f"the write did not finish within {timeout_s:g} s, and may still be stored"
+                ) from None
+            raise Unavailable(f"the read did not finish within {timeout_s:g} s") from None
+
+    def _check_token(self, token: str, partition: int) -> None:
+        """Raise `InvalidRequest` unless the token is one of this partition, and `HistoryChanged` if the
+        store lacks its append, as an older checkpoint does."""
+        if text("token", token) and parse_token(token, partition) > self._last_index(partition):
+            raise HistoryChanged(
+                f"this store does not have the append that returned token {token!r}: the token is another"
+                " store's, or this store is an older copy. Read without the token",
+                partition=partition,
+            )
+
+    def _last_index(self, partition: int) -> int:
+        """The index of the partition's newest log entry; 0 for a backend without a log."""
+        return 0
 
     # -- aggregates
 
@@ -220,12 +275,16 @@ class EventStreamRepository(ABC):
     async def append(
         self,
         *appends: StreamAppend | str | Events | Expectation,
+        stream: str | None = None,
+        events: Events | None = None,
         expected_version: Expectation | None = None,
         expected_tag: int | None = None,
-        marks: Iterable[Mark] = (),
+        marks: Iterable[tuple[str, int, int]] = (),
+        timeout_s: float | None = None,
     ) -> AppendResult:
         """Append atomically, and return when the append is durable. The arguments are either `stream,
-        events, expected_version`, as for a client, or a `StreamAppend` for each stream of one partition.
+        events, expected_version`, by position or by name as for a client, or a `StreamAppend` for each
+        stream of one partition.
 
         `expected_tag` is the number of the newest event under the streams' `{tag}`, or 0 for none. `marks`
         move atomically with the append. Appending the same event ids again returns the original result.
@@ -234,30 +293,42 @@ class EventStreamRepository(ABC):
         `TooLarge`, `Overloaded` and `DiskFull` mean that nothing was written. After `OutcomeUnknown`,
         reopen the repository and retry with the same ids.
         """
-        return await self._append_parts("appends", _parts(appends, expected_version), expected_tag, marks)
+        parts = _parts(appends, stream, events, expected_version)
+        async with self._call(timeout_s, writes=True):
+            return await self._append_parts("appends", parts, expected_tag, marks)
 
     async def append_many(
         self,
         parts: Iterable[tuple[str, Events, Expectation]],
         *,
         expected_tag: int | None = None,
-        marks: Iterable[Mark] = (),
+        marks: Iterable[tuple[str, int, int]] = (),
+        timeout_s: float | None = None,
     ) -> AppendResult:
         """Append `(stream, events, expected_version)` to several streams atomically; see `append`."""
         if not isinstance(parts, Iterable):
             raise InvalidRequest(f"parts must be a list of StreamAppend, not {shown(parts)}")
-        return await self._append_parts("parts", list(parts), expected_tag, marks)
+        async with self._call(timeout_s, writes=True):
+            return await self._append_parts("parts", list(parts), expected_tag, marks)
 
     async def _append_parts(
-        self, argument: str, parts: Sequence[Any], expected_tag: int | None, marks: Iterable[Mark]
+        self,
+        argument: str,
+        parts: Sequence[Any],
+        expected_tag: int | None,
+        marks: Iterable[tuple[str, int, int]],
     ) -> AppendResult:
-        request = append_request(argument, parts, expected_tag, marks, compress=self._compresses)
+        packed = queries.packed_parts(argument, parts, compress=self._compresses)
+        request = queries.append_of(packed, expected_tag, marks)
         return await self._append_checked(request, [rows_of(events) for _, events, _ in parts])
 
-    async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
+    async def move_marks(
+        self, partition: int, marks: Iterable[tuple[str, int, int]], *, timeout_s: float | None = None
+    ) -> AppendResult:
         """Move marks of a partition atomically and durably. Raises `MarkRefused`."""
-        partition = checked_partition(partition, self.partition_count)
-        return await self._append_checked(append_request("appends", (), None, marks, partition), ())
+        request = queries.marks_alone(partition, marks, self.partition_count)
+        async with self._call(timeout_s, writes=True):
+            return await self._append_checked(request, ())
 
     async def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
@@ -296,25 +367,41 @@ class EventStreamRepository(ABC):
     # -- deleting
 
     async def truncate(
-        self, stream: str, before: int, *, expected_version: Expectation = "any"
+        self,
+        stream: str,
+        before: int,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
     ) -> AppendResult:
         """Delete the stream's events below version `before`; see `Client.truncate`."""
-        return await self._remove(deletions.truncation(stream, before, expected_version))
+        return await self._remove(deletions.truncation(stream, before, expected_version), timeout_s)
 
     async def delete(
-        self, stream: str, *, forever: bool = False, expected_version: Expectation = "any"
+        self,
+        stream: str,
+        *,
+        forever: bool = False,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
     ) -> AppendResult:
         """Delete all events of the stream; see `Client.delete`."""
-        return await self._remove(deletions.deletion(stream, forever, expected_version))
+        return await self._remove(deletions.deletion(stream, forever, expected_version), timeout_s)
 
     async def erase(
-        self, stream: str, versions: Iterable[int] | None = None, *, expected_version: Expectation = "any"
+        self,
+        stream: str,
+        versions: Iterable[int] | None = None,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
     ) -> AppendResult:
         """Remove the data and metadata of these versions, or of all; see `Client.erase`."""
-        return await self._remove(deletions.erasure(stream, versions, expected_version))
+        return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
 
-    async def _remove(self, command: deletions.Deletion) -> AppendResult:
-        return await self._append_own(deletion_request(command, new_event_id(), self.partition_count))
+    async def _remove(self, command: deletions.Deletion, timeout_s: float | None = None) -> AppendResult:
+        async with self._call(timeout_s, writes=True):
+            return await self._append_own(deletion_request(command, new_event_id(), self.partition_count))
 
     async def _append_own(self, request: AppendRequest) -> AppendResult:
         """Append to a system stream whose events give the scavenger work."""
@@ -324,25 +411,43 @@ class EventStreamRepository(ABC):
         self._scavenger.start()
         return appended
 
-    async def retention(self) -> list[RetentionPolicy]:
-        """The retention policies."""
-        return list(await self._policies())
+    async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
+        """Return the retention policies."""
+        async with self._call(timeout_s):
+            return list(await self._policies())
 
     async def _policies(self) -> Policies:
-        try:
-            found = await self._read(ReadStream(POLICY_STREAM, limit=1, forward=False))
-        except NotFound:
-            return ()
-        return stored_policies(found[0].type, found[0].data) if found else ()
+        return (await self._stored_policies()).policies
 
-    async def set_retention(self, policies: PolicyArguments) -> None:
+    async def _stored_policies(self) -> StoredPolicies:
+        try:
+            if newest := await self._read(ReadStream(POLICY_STREAM, limit=1, forward=False)):
+                return StoredPolicies.of(newest[0])
+            return StoredPolicies(version=await self.get_watermark(POLICY_STREAM))
+        except NotFound:
+            return StoredPolicies()
+
+    async def set_retention(
+        self,
+        policies: PolicyArguments,
+        *,
+        replacing: PolicyArguments | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
         """Replace all retention policies, durably. They take effect in the background, or at the next
-        `scavenge`. Raises `InvalidRequest`."""
-        wanted = policies_of(policies)
-        # A program may set them at every start, so only a change is stored.
-        if wanted != await self._policies() or self._has_inherited_policies():
-            part = AppendPart(POLICY_STREAM, ANY, policy_chunks(wanted, new_event_id()))
-            await self._append_own(AppendRequest((part,)))
+        `scavenge`. Raises `InvalidRequest`.
+
+        To guard against a lost update, pass the result of `retention` as `replacing`: the call then raises
+        `WrongExpectedVersion` if the policies have changed since.
+        """
+        new, known = policies_of(policies), None if replacing is None else policies_of(replacing)
+        async with self._call(timeout_s, writes=True):
+            stored = await self._stored_policies()
+            stored.check(known)
+            # A program may set them at every start, so only a change is stored.
+            if new != stored.policies or self._has_inherited_policies():
+                version = ANY if known is None else stored.version
+                await self._append_own(policy_request(new, new_event_id(), version))
 
     def _has_inherited_policies(self) -> bool:
         """Whether the policies came with the checkpoint from which this store was opened."""
@@ -362,53 +467,112 @@ class EventStreamRepository(ABC):
 
     # -- reading
 
+    @compat.hides("entity_id")
     async def read_stream(
         self,
-        entity_id: str,
+        stream: str = "",
         *,
         from_version: int | None = None,
         limit: int | None = 1000,
         backward: bool = False,
+        types: Types = (),
+        not_types: Types = (),
         as_of: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+        entity_id: str | None = None,
     ) -> list[Event]:
         """Read up to `limit` events (None: all) from `from_version` on, in descending order if `backward`.
 
         Versions start at 1. By default the read starts at the first event, or at the newest if `backward`.
+        `types` selects event types and `not_types` excludes them; an empty list or None means no filter.
         `as_of` excludes later events. Raises `NotFound` if the stream does not exist.
-        """
-        if is_deprecated_zero(from_version, "from_zero"):  # 0 lies before the first event
-            events = await self.read_stream(
-                entity_id, from_version=1, limit=limit, backward=backward, as_of=as_of
-            )
-            return [] if backward else events
-        return await self._read(stream_read(entity_id, from_version, limit, backward, as_of))
 
-    async def stream(
+        The keyword `entity_id` is another name for `stream`, as in `load_stream`.
+        """
+        if entity_id is not None:
+            if stream != "":
+                raise InvalidRequest("give stream or its other name entity_id, not both")
+            stream = entity_id
+        read = queries.stream_read(
+            stream, from_version, page_size(limit), backward, types, not_types, as_of, consistency, token
+        )
+        events = await self._execute(read, timeout_s)
+        return [] if backward and from_version == 0 else events  # 0 lies before the first event
+
+    def stream(
         self,
         stream: str,
         *,
         from_version: int | None = None,
         backward: bool = False,
+        types: Types = (),
+        not_types: Types = (),
         as_of: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        page: int = _PAGE_EVENTS,
     ) -> AsyncGenerator[Event, None]:
-        """Iterate over a stream's events, fetching them lazily. The arguments are as in `read_stream`.
+        """Iterate over a stream's events, up to its current end. The arguments are as in `read_stream`.
 
-        Raises `EventsDeleted` if a truncation overtakes a forward iteration.
+        `page` events are fetched at a time. Raises `EventsDeleted` if events are deleted before the
+        iteration reaches them.
         """
-        has_begun = may_have_more = False
-        while page := await self._read(stream_read(stream, from_version, _PAGE_EVENTS, backward, as_of)):
-            if has_begun and from_version and page[0].version > from_version:
-                raise overtaken(stream, from_version, page[0].version)
+        size = whole_number("page", page)
+        return self._whole_stream(
+            queries.stream_read(
+                stream, from_version, size, backward, types, not_types, as_of, consistency, token
+            )
+        )
+
+    async def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
+        page = await self._execute(read)
+        low, high = 1, 0  # the versions that the iteration has not covered
+        if len(page) == read.limit:
+            info = await self._stream_info(EntityId(read.stream))
+            low, high = info.first_version, info.current_version
+        while True:
             for event in page:
                 yield event
-            has_begun, from_version = True, page[-1].version + (-1 if backward else 1)
-            if not from_version:
+            if len(page) < read.limit:
+                break
+            low, high = (page[-1].version + 1, high) if read.forward else (low, page[-1].version - 1)
+            if low > high:
                 return
-            may_have_more = not backward and len(page) == _PAGE_EVENTS
-        if may_have_more and from_version:
-            first = (await self._stream_info(EntityId(stream))).first_version
-            if first > from_version:
-                raise overtaken(stream, from_version, first)
+            try:
+                page = await self._read(read._replace(from_version=low if read.forward else high))
+            except NotFound:
+                page = []
+            if read.forward and not (page and page[0].version == low):
+                await self._check_not_deleted(read.stream, low, high)
+        if not read.forward and low <= high:
+            await self._check_not_deleted(read.stream, low, high)
+
+    async def _check_not_deleted(self, stream: str, low: int, high: int) -> None:
+        """Raise `EventsDeleted` if the stream has lost any of the versions from `low` to `high`."""
+        try:
+            first_version = (await self._stream_info(EntityId(stream))).first_version
+        except NotFound as missing:
+            first_version = missing.details.get("deleted_at", high) + 1
+        if first_version > low:
+            raise overtaken(stream, low, first_version, high)
+
+    async def _execute(self, read: PageRead, timeout_s: float | None = None) -> list[Event]:
+        """`_read` for a caller's read, with its token and timeout."""
+        if read.token:
+            self._check_token(read.token, self._partition_of(read))
+        async with self._call(timeout_s):
+            return await self._read(read)
+
+    def _partition_of(self, read: PageRead) -> int:
+        if isinstance(read, ReadStream):
+            return partition_of(read.stream, self.partition_count)
+        return (
+            partition_of_tag(read.tag, self.partition_count)
+            if isinstance(read, ReadTag)
+            else read.partition
+        )
 
     @abstractmethod
     async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
@@ -422,21 +586,39 @@ class EventStreamRepository(ABC):
         from_position: int | None = None,
         limit: int | None = 1000,
         backward: bool = False,
-        types: Collection[str] | None = None,
+        prefix: str = "",
+        types: Types = (),
+        not_types: Types = (),
         since: datetime | None = None,
         until: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
     ) -> list[Event]:
         """Read up to `limit` events (None: all) of a partition by position, descending if `backward`.
 
         Positions start at 1. By default the read starts at the first event, or at the newest if `backward`.
-        `types`, `since` and `until` (both inclusive) filter the events. The next page starts at the last
-        event's position plus 1, or minus 1 if `backward`.
+        The stream `prefix`, `types` and `not_types` (as in `read_stream`), and `since` and `until` (both
+        inclusive) filter the events. The next page starts at the last event's position plus 1, or minus 1
+        if `backward`.
         """
-        is_zero = is_deprecated_zero(from_position, "from_zero")  # 0 lies before the first event
-        start = 1 if is_zero else from_position
-        partition = checked_partition(partition, self.partition_count)
-        wanted = partition_read(partition, start, limit, backward, types, since, until)
-        return [] if is_zero and backward else await self._read(wanted)
+        partition, size = checked_partition(partition, self.partition_count), page_size(limit)
+        read = queries.partition_read(
+            partition,
+            from_position,
+            size,
+            backward,
+            prefix,
+            types,
+            not_types,
+            since,
+            until,
+            consistency,
+            token,
+        )
+        if backward and from_position == 0:  # 0 lies before the first event
+            return []
+        return await self._execute(read, timeout_s)
 
     async def read_tag(
         self,
@@ -445,26 +627,42 @@ class EventStreamRepository(ABC):
         from_number: int | None = None,
         limit: int | None = 1000,
         backward: bool = False,
-        types: Collection[str] | None = None,
+        types: Types = (),
+        not_types: Types = (),
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
     ) -> list[Event]:
         """Read up to `limit` events (None: all) of all streams with this `{tag}`, by `Event.tag_number`.
 
         Tag numbers start at 1. By default the read starts at the first event, or at the newest if
-        `backward`. `types` filters the events. An unused tag gives an empty list.
+        `backward`. The other arguments are as in `read_stream`. An unused tag gives an empty list.
         """
-        return await self._read(tag_read(tag, from_number, limit, backward, types))
+        size = page_size(limit)
+        read = queries.tag_read(tag, from_number, size, backward, types, not_types, consistency, token)
+        return await self._execute(read, timeout_s)
 
     async def get_mark(self, partition: int, name: str) -> Mark | None:
-        """The mark of a partition, None if it was never set."""
-        return await self._find_mark(partition, name)
+        """Return a mark of a partition, or None if it was never set."""
+        return await self._find_mark(partition, name, "")
 
-    async def read_mark(self, partition: int, name: str) -> Mark:
+    async def read_mark(
+        self,
+        partition: int,
+        name: str,
+        *,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> Mark:
         """Return a mark of a partition, with position and generation 0 if it was never set."""
-        return await self._find_mark(partition, name) or Mark(name, 0, 0)
+        async with self._call(timeout_s, consistency, token):
+            return await self._find_mark(partition, name, token) or Mark(name, 0, 0)
 
-    async def _find_mark(self, partition: int, name: str) -> Mark | None:
+    async def _find_mark(self, partition: int, name: str, token: str) -> Mark | None:
         check_name(name, "a mark")
-        found = await self._mark(checked_partition(partition, self.partition_count), name)
+        self._check_token(token, checked_partition(partition, self.partition_count))
+        found = await self._mark(partition, name)
         return None if found is None else Mark(name, found.position, found.generation)
 
     @abstractmethod
@@ -477,8 +675,8 @@ class EventStreamRepository(ABC):
         tag: str | None = None,
         partition: int | None = None,
         prefix: str | None = None,
-        types: Iterable[str] = (),
-        not_types: Iterable[str] = (),
+        types: Types = (),
+        not_types: Types = (),
         after: str = "",
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
@@ -533,22 +731,43 @@ class EventStreamRepository(ABC):
         """The forks of a track, by its own numbers."""
         return ()
 
-    async def read_all(
+    def read_all(
+        self, *, types: Types = (), since: datetime | None = None, until: datetime | None = None
+    ) -> AsyncGenerator[Event, None]:
+        """`scan` of all partitions."""
+        return self.scan(types=types, since=since, until=until)
+
+    def scan(
         self,
+        partitions: Iterable[int] | None = None,
         *,
-        types: Collection[str] | None = None,
+        prefix: str = "",
+        types: Types = (),
+        not_types: Types = (),
         since: datetime | None = None,
         until: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        page: int = _PAGE_EVENTS,
     ) -> AsyncGenerator[Event, None]:
-        """Iterate over the events of all partitions by time, and within a partition by position.
+        """Iterate over the events of these partitions (by default all) by time, and within a partition by
+        position. The filters are as in `read_partition`.
 
-        Events are fetched lazily, up to the current end of each partition. A few events that are appended
-        during the iteration may be included.
+        `page` events of a partition are fetched at a time, up to its current end. A few events that are
+        appended during the iteration may be included.
         """
-        wanted = checked_types(types)
+        size = whole_number("page", page)
+        first = queries.partition_read(
+            0, 1, size, False, prefix, types, not_types, since, until, consistency
+        )
+        return self._merge_by_time(queries.partition_numbers(partitions), first)
+
+    async def _merge_by_time(
+        self, chosen: list[int] | None, read: ReadPartition
+    ) -> AsyncGenerator[Event, None]:
+        count = self.partition_count
         partitions = [
-            self._scan_partition(partition, wanted, since, until)
-            for partition in range(self.partition_count)
+            self._scan_partition(read._replace(partition=checked_partition(partition, count)))
+            for partition in (range(count) if chosen is None else chosen)
         ]
         waiting: list[tuple[int, int, Event]] = []
         first = await asyncio.gather(*(anext(events, None) for events in partitions))
@@ -565,34 +784,13 @@ class EventStreamRepository(ABC):
             else:
                 heapq.heapreplace(waiting, (next_event.timestamp_us, partition, next_event))
 
-    def scan(
-        self,
-        *,
-        types: Collection[str] | None = None,
-        since: datetime | None = None,
-        until: datetime | None = None,
-    ) -> AsyncGenerator[Event, None]:
-        """The client's name for `read_all`."""
-        return self.read_all(types=types, since=since, until=until)
-
-    async def _scan_partition(
-        self, partition: int, types: Collection[str] | None, since: datetime | None, until: datetime | None
-    ) -> AsyncIterator[Event]:
-        newest = await self.read_partition(partition, limit=1, backward=True)
-        position, end = 1, newest[0].position if newest else 0
-        while position <= end and (
-            page := await self.read_partition(
-                partition,
-                from_position=position,
-                limit=_PAGE_EVENTS,
-                types=types,
-                since=since,
-                until=until,
-            )
-        ):
+    async def _scan_partition(self, read: ReadPartition) -> AsyncIterator[Event]:
+        last = ReadPartition(read.partition, limit=1, forward=False, prefix=read.prefix, local=read.local)
+        end = max((event.position for event in await self._read(last)), default=0)
+        while read.from_position <= end and (page := await self._read(read)):
             for event in page:
                 yield event
-            position = page[-1].position + 1
+            read = read._replace(from_position=page[-1].position + 1)
 
     # -- checkpoints
 
@@ -617,9 +815,18 @@ class EventStreamRepository(ABC):
         """Return a stream's metadata. Raises `NotFound`."""
         return await self._stream_info(EntityId(entity_id))
 
-    async def stream_info(self, stream: str) -> StreamInfo:
-        """The client's name for `get_stream_info`."""
-        return await self._stream_info(EntityId(stream))
+    async def stream_info(
+        self,
+        stream: str,
+        *,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> StreamInfo:
+        """Return a stream's metadata. Raises `NotFound`."""
+        self._check_token(token, self._partition_of(queries.stream_info_read(stream, consistency, token)))
+        async with self._call(timeout_s, consistency, token):
+            return await self._stream_info(EntityId(stream))
 
     @abstractmethod
     async def _stream_info(self, stream: EntityId) -> StreamInfo: ...
@@ -644,13 +851,23 @@ class EventStreamRepository(ABC):
     ) -> list[StreamInfo]:
         """List up to `limit` streams (None: all) of a partition after `after`, in UTF-8 byte order."""
         partition = checked_partition(partition, self.partition_count)
-        return await self._streams(StreamsRead.of(partition, prefix, after, limit))
+        return await self.list_streams(partition=partition, prefix=prefix, after=after, limit=limit)
 
     async def list_streams(
-        self, *, prefix: str = "", after: str = "", limit: int | None = 1000
+        self,
+        *,
+        partition: int | None = None,
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = 1000,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
     ) -> list[StreamInfo]:
-        """List up to `limit` streams (None: all) of all partitions after `after`, in UTF-8 byte order."""
-        return await self._streams(StreamsRead.of(None, prefix, after, limit))
+        """List up to `limit` streams (None: all) with this `prefix` that sort after `after`, of one
+        partition or of all. They are ordered by the UTF-8 bytes of their names."""
+        wanted = queries.streams_read(partition, prefix, after, page_size(limit), self.partition_count)
+        async with self._call(timeout_s, consistency):
+            return await self._streams(wanted)
 
     @abstractmethod
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]: ...
@@ -660,9 +877,12 @@ class EventStreamRepository(ABC):
         stats = [await self.partition_stats(partition) for partition in range(self.partition_count)]
         return sum(one.stream_count for one in stats)
 
-    async def partition_stats(self, partition: int) -> PartitionStats:
+    async def partition_stats(
+        self, partition: int, *, consistency: Consistency = "linearizable", timeout_s: float | None = None
+    ) -> PartitionStats:
         """Return statistics of a partition and its streams."""
-        return await self._partition_stats(checked_partition(partition, self.partition_count))
+        async with self._call(timeout_s, consistency):
+            return await self._partition_stats(checked_partition(partition, self.partition_count))
 
     @abstractmethod
     async def _partition_stats(self, partition: int) -> PartitionStats: ...
@@ -673,12 +893,20 @@ def feed_of(events: EventStreamRepository) -> Feed:
     return events._feed("")
 
 
-def _parts(arguments: Sequence[Any], expected_version: Expectation | None) -> Sequence[Any]:
+def _parts(
+    arguments: Sequence[Any],
+    stream: str | None,
+    events: Events | None,
+    expected_version: Expectation | None,
+) -> Sequence[Any]:
     """Convert either form of `append`'s arguments to one `StreamAppend` for each stream."""
-    given = [*arguments] if expected_version is None else [*arguments, expected_version]
-    if not (arguments and isinstance(arguments[0], str)):
-        if expected_version is None:
-            return arguments
-    elif len(arguments) >= 2 and len(given) <= 3:
-        return [StreamAppend(*given)]
-    raise InvalidRequest("append takes (stream, events, expected_version), or StreamAppend values")
+    given: dict[str, Any] = {"stream": stream, "events": events, "expected_version": expected_version}
+    named = {name: value for name, value in given.items() if value is not None}
+    if not named and not (arguments and isinstance(arguments[0], str)):
+        return arguments
+    try:
+        return [StreamAppend(*arguments, **named)]
+    except TypeError:
+        raise InvalidRequest(
+            "append takes (stream, events, expected_version), or StreamAppend values"
+        ) from None

@@ -23,6 +23,7 @@ Modules
     priority       which appends a nearly full disk still accepts
     answers        the result types of public calls
     pages          reads of events, and the pages that they return
+    queries        builds appends and reads from the arguments of public calls
     entry          the log record: one batch of appends
     log            the value types of a partition's log: writes, hard state and index rows
     writes         merges several writes to one partition

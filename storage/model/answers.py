@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from datetime import datetime
 from typing import NamedTuple
 
 from allsource.config import compat
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.times import as_datetime
+
+_TOKEN = re.compile(r"([0-9]{1,6}):([0-9]{1,19})")
+_INDEX_MAX = 2**63 - 1
+_SHOWN_CHARS = 40
 
 
 class StreamAppend(NamedTuple):
@@ -57,8 +63,26 @@ class AppendResult(NamedTuple):
 
 
 def make_token(partition: int, index: int) -> str:
-    """The consistency token of an entry (`cluster.protocol.requests.parse_token` parses it)."""
+    """The consistency token of an entry."""
     return f"{partition}:{index}"
+
+
+def parse_token(token: str, partition: int) -> int:
+    """The log index in a consistency token of this partition; 0 for an empty token. Raises
+    `InvalidRequest`.
+
+    Tokens are untrusted input, and this is the only code that parses them.
+    """
+    if not token:
+        return 0
+    found = _TOKEN.fullmatch(token)
+    if found is None or int(found[2]) > _INDEX_MAX:
+        raise InvalidRequest(f"token {token[:_SHOWN_CHARS]!r} is not one that an append returned")
+    if int(found[1]) != partition:
+        raise InvalidRequest(
+            f"token {token!r} belongs to partition {found[1]}, but this read is for partition {partition}"
+        )
+    return int(found[2])
 
 
 class StreamInfo(NamedTuple):

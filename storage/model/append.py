@@ -218,22 +218,6 @@ def append_parts(argument: str, appends: Iterable[object], *, compress: bool = T
     return packed
 
 
-def append_request(
-    argument: str,
-    appends: Iterable[object],
-    expected_tag: int | None,
-    marks: Iterable[object],
-    partition: int = -1,
-    *,
-    compress: bool = True,
-) -> AppendRequest:
-    """Build a request from a caller's values. Raises `InvalidRequest`. See `append_parts`."""
-    parts = append_parts(argument, appends, compress=compress)
-    return AppendRequest(
-        tuple(parts), ANY if expected_tag is None else expected_tag, as_marks(marks), partition
-    )
-
-
 def as_marks(marks: Iterable[object]) -> tuple[Mark, ...]:
     """Convert a caller's values to marks, whose fields `check_marks` validates. Raises `InvalidRequest`."""
     moved = []

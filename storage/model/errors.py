@@ -226,13 +226,15 @@ class EventsDeleted(Rejected):
     code = "events_deleted"
 
 
-def overtaken(stream: str, wanted: int, first_version: int) -> EventsDeleted:
-    """The error for a reader that needs version `wanted` next, when the stream now begins later."""
+def overtaken(stream: str, wanted: int, first_version: int, last: int = 0) -> EventsDeleted:
+    """The error for a reader that still needs the versions from `wanted` on (up to `last`, unless that is
+    0), when the stream now begins at `first_version`."""
+    end = min(last + 1, first_version) if last else first_version
     return EventsDeleted(
-        f"versions {wanted} to {first_version - 1} of stream {stream!r} were deleted while it was being"
-        " read; read it again",
+        f"versions {wanted} to {end - 1} of stream {stream!r} were deleted while it was being read; read it"
+        " again",
         stream=stream,
-        count=first_version - wanted,
+        count=end - wanted,
         first_version=first_version,
     )
 

@@ -23,7 +23,7 @@ import msgspec
 
 from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
 from allsource.storage.model.chunks import PLAIN, Chunk, pack_chunks, unpack_chunk
-from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.errors import Corrupt, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import OWN, POLICY_STREAM, check_beginning
 
@@ -199,6 +199,11 @@ class StoredPolicies(NamedTuple):
     def of(cls, event: Event) -> StoredPolicies:
         """Decode the event. Raises `InvalidRequest`."""
         return cls(stored_policies(event.type, event.data), event.version, event.metadata == SUSPENDED)
+
+    def check(self, expected: Policies | None) -> None:
+        """Raise `WrongExpectedVersion` unless these are the `expected` policies. None expects any."""
+        if expected not in (None, self.policies):
+            raise WrongExpectedVersion(POLICY_STREAM, "the policies that were read", self.version)
 
 
 def policy_chunks(policies: Policies, event_id: bytes, metadata: bytes = b"") -> tuple[Chunk, ...]:

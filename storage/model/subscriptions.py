@@ -16,7 +16,7 @@ from __future__ import annotations
 import base64
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgpack
 
@@ -37,6 +37,8 @@ from allsource.storage.model.partition import (
 TYPES_MAX = 256
 """The maximum length of a subscription's `types`, and of its `not_types`."""
 
+Types: TypeAlias = Iterable[str] | None
+"""A filter by event type, as a caller gives it. None and an empty list both mean no filter."""
 Kind = Literal["partition", "stream", "tag"]
 
 
@@ -107,8 +109,8 @@ def selection_of(
     tag: str | None,
     partition: int | None,
     prefix: str | None,
-    types: Iterable[str],
-    not_types: Iterable[str],
+    types: Types,
+    not_types: Types,
     *,
     types_max: int | None = TYPES_MAX,
     notices: bool = False,
@@ -141,8 +143,10 @@ def selection_of(
     )
 
 
-def types_of(name: str, types: Iterable[str], most: int | None = TYPES_MAX) -> tuple[str, ...]:
+def types_of(name: str, types: Types, most: int | None = TYPES_MAX) -> tuple[str, ...]:
     """Event types that an argument names, each once; raises `InvalidRequest`."""
+    if types is None:
+        return ()
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
         raise InvalidRequest(f"{name} must be a list of event types, not {shown(types)}")
     found = tuple(dict.fromkeys(types))

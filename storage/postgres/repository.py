@@ -30,7 +30,6 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.queries import StreamsRead
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
@@ -51,6 +50,7 @@ from allsource.storage.model.partition import (
     EntityId,
     partition_of,
 )
+from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import Track
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting
@@ -260,8 +260,12 @@ class PostgresEventStreamRepository(EventStreamRepository):
             column = "position"
             where.add("partition_id = {}", read.partition)
             where.period(column, read.since_us, read.until_us)
-            if not records:
+            if read.prefix:
+                where.add("starts_with(stream_id, {})", read.prefix)
+            if not records and read.prefix[:1] != OWN:
                 where.require(_IS_LISTED)
+        if read.not_types:
+            where.add("event_type <> ALL ({}::text[])", list(read.not_types))
         if start := read[1]:
             where.add(f"{column} >= {{}}" if read.forward else f"{column} <= {{}}", start)
         page = f"{column} {order} {where.limit(read.limit)}"
@@ -326,7 +330,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         where.add("stream_id >= {}", wanted.prefix)
         where.add("stream_id <= {}", prefix_end(wanted.prefix))
         rows = await self._pool.fetch(
-            f"SELECT {_INFO} FROM {STREAM_STATES} {where} ORDER BY {order} {where.limit(wanted.most)}",
+            f"SELECT {_INFO} FROM {STREAM_STATES} {where} ORDER BY {order} {where.limit(wanted.limit)}",
             *where.arguments,
         )
         return [_info(row) for row in rows]

@@ -57,7 +57,7 @@ NO_MARKS = [
     [(f"m{n}", 1, 1) for n in range(1025)],
 ]
 NO_TAG_NUMBER = [value for value in NO_NUMBER if value not in (0, None)]
-NO_TYPES = [None, 5, "T", b"T", [""], [5], [f"T{n}" for n in range(257)]]
+NO_TYPES = [5, "T", b"T", [""], [5], [f"T{n}" for n in range(257)]]
 NO_TIME = [0, "now", "2026-01-01T00:00:00Z", datetime(2026, 1, 1)]
 NO_BEGINNING = ["a\n", "a" * 129, "\ud800", *NO_TEXT]
 TAGGED = [("{t}a", GOOD, "any")]

@@ -24,6 +24,8 @@ CONFLICTS = {
         r"(keyword|positional|requires) allsource\.storage\.answers\.PartitionStats\(.*est_update\)",
     ]
 }
+RENAMED = r"positional allsource\.[\w.]+Repository\.read_stream\(0: entity_id\)"
+"""The parameter is now called `stream`. It keeps its place, and the old keyword still works."""
 
 
 def recorded(commit):
@@ -61,7 +63,7 @@ def today():
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_everything_that_a_release_offered_is_still_offered(commit, today):
-    items, conflicts = recorded(commit), CONFLICTS.get(commit, [])
+    items, conflicts = recorded(commit), [*CONFLICTS.get(commit, []), RENAMED]
     kinds = {item.split()[0] for item in items}
     assert kinds >= {"name", "keyword", "flag", "route", "parameter", "field", "code", "metric", "setting"}
     lost = missing(items, today)

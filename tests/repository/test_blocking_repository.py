@@ -53,6 +53,9 @@ def test_every_call(address: str, tmp_path: Path) -> None:
         assert events.get_mark(partition, "m") == Mark("m", 2, 0)
         stored = events.read_stream("{t}a")
         assert [event.json() for event in stored] == [0, 1, 2]
+        assert events.read_stream(entity_id="{t}a") == stored
+        with pytest.raises(InvalidRequest):
+            events.read_stream("{t}a", entity_id="{t}b")
         assert events.read_stream("{t}a", backward=True, limit=1, as_of=stored[0].timestamp) == stored[-1:]
         everything = events.read_partition(partition, types=["T"])
         assert everything == events.read_tag("t") == list(events.read_all())
@@ -75,32 +78,6 @@ def test_every_call(address: str, tmp_path: Path) -> None:
             assert [event for _, event in zip(stored, subscription, strict=False)] == stored
         if address.startswith("rocksdb"):
             events.checkpoint(tmp_path / "copy")
-
-
-def uses_the_shared_names(events):
-    partition = partition_of("{t}a")
-    assert events.append("{t}a", new(250), "no_stream").streams == (("{t}a", 1, 250),)
-    events.append("{t}a", new()[0], expected_version=250, marks=[Mark("m", 1, 0)])
-    events.append_many(iter([("{t}a", new(), 251), ("{t}b", new(), "no_stream")]), expected_tag=251)
-    with pytest.raises(WrongExpectedVersion):
-        events.append("{t}a", new(), expected_version=7)
-    assert events.stream_info("{t}a").current_version == 252
-    assert [event.version for event in events.stream("{t}a", from_version=2)] == list(range(2, 253))
-    assert [event.version for event in events.stream("{t}a", backward=True)] == list(range(252, 0, -1))
-    with pytest.raises(NotFound):
-        list(events.stream("nobody"))
-    assert [events.read_mark(partition, name).position for name in ("m", "unset")] == [1, 0]
-    assert [event.position for event in events.scan(types=["T"])] == list(range(1, 254))
-
-
-def test_a_repository_has_the_method_names_of_a_client(address):
-    with BlockingRepository(address) as events:
-        uses_the_shared_names(events)
-
-
-def test_the_same_program_runs_on_a_client():
-    with MemoryNode() as node, node.blocking_client() as client:
-        uses_the_shared_names(client)
 
 
 @pytest.mark.parametrize(

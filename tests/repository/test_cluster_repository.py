@@ -1,19 +1,23 @@
-"""Runs the repository contract against a real node, as it is run against embedded stores."""
+"""Runs the repository contract against a real node, as it is run against embedded stores. The client and
+the blocking forms pass the part that applies to them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+import inspect
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 
 import pytest
 
+from allsource.client import Client
 from allsource.config.schema import Limits, Settings
-from allsource.repository import open_repository
+from allsource.repository import BlockingRepository, open_repository
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, StorageFault, Unavailable
 from allsource.storage.model.events import Event, NewEvent
 from allsource.testing.node import MemoryNode
+from tests.storage.calls_contract import Awaited, CallsContract
 from tests.storage.deletion_contract import DeletionContract, Scavenge
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract
 from tests.waiting import until
@@ -60,7 +64,7 @@ class ClusterBackend:
         if self._node is None:
             self._node = LimitedNode(limits or Limits(), clock)
             self._node.__enter__()
-        return open_repository(f"allsource://{self._node.address}?secret={self._node.secret}&timeout_s=60")
+        return open_repository(address_of(self._node))
 
     async def kill(self, repository: EventStreamRepository) -> EventStreamRepository:
         """Drop the program's connections without notifying the node, as a killed process would."""
@@ -80,7 +84,53 @@ class ClusterBackend:
             self._node.__exit__(None, None, None)
 
 
+@pytest.fixture(scope="module")
+def shared_node() -> Iterator[MemoryNode]:
+    with MemoryNode() as node:
+        yield node
+
+
+def address_of(node: MemoryNode) -> str:
+    return f"allsource://{node.address}?secret={node.secret}&timeout_s=60"
+
+
+class TestClient(CallsContract):
+    @pytest.fixture
+    async def api(self, shared_node: MemoryNode) -> AsyncIterator[Client]:
+        async with shared_node.client(timeout_s=60) as client:
+            yield client
+
+
+class TestBlockingForms(CallsContract):
+    @pytest.fixture(scope="class", params=["client", "cluster", "memory"])
+    @staticmethod
+    def api(request: pytest.FixtureRequest, shared_node: MemoryNode) -> Iterator[Awaited]:
+        if request.param == "client":
+            blocking = shared_node.blocking_client(timeout_s=60)
+        else:
+            blocking = BlockingRepository(
+                address_of(shared_node) if request.param == "cluster" else "memory://"
+            )
+        with blocking:
+            yield Awaited(blocking)
+
+
+def test_a_repository_has_every_parameter_of_the_calls_that_it_shares_with_the_client() -> None:
+    shared = [name for name in vars(Client) if name[0] != "_" and hasattr(EventStreamRepository, name)]
+    assert "scan" in shared
+    for name in shared:
+        client, repository = (
+            inspect.signature(getattr(cls, name)).parameters for cls in (Client, EventStreamRepository)
+        )
+        assert client.keys() - {"timestamp"} == repository.keys() - {"appends"}, name
+
+
 class TestClusterRepository(RepositoryContract):
+    @pytest.fixture
+    async def api(self, shared_node: MemoryNode) -> AsyncIterator[EventStreamRepository]:
+        async with open_repository(address_of(shared_node)) as events:
+            yield events
+
     @pytest.fixture
     def backend(self) -> Iterator[RepositoryBackend]:
         backend = ClusterBackend()
@@ -122,6 +172,20 @@ async def test_a_failed_read_after_saving_an_aggregate_is_not_a_rejection(
                     await events.save_stream(order)
             await events.save_stream(order)
             assert (order.watermark, await events.get_watermark("order-1")) == (1, 1)
+
+
+async def test_the_options_of_a_call_reach_the_node() -> None:
+    with MemoryNode() as node:
+        async with open_repository(address_of(node)) as events:
+            await events.append("s", NewEvent.json("T"))
+            with node.lagging():
+                await events.append("s", NewEvent.json("T"))
+                assert len(await events.read_stream("s", consistency="local")) == 1
+                assert (await events.stream_info("s", consistency="local")).current_version == 1
+                assert (await events.stream_info("s")).current_version == 2
+            node.leave_next_append_unknown(stored=False)
+            with pytest.raises(OutcomeUnknown):
+                await asyncio.wait_for(events.append("s", NewEvent.json("T"), timeout_s=0.1), 30)
 
 
 async def test_an_open_repository_cannot_be_opened_again() -> None:

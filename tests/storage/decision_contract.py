@@ -16,7 +16,7 @@ import pytest
 
 from allsource.config.schema import Limits
 from allsource.storage.model.answers import AppendedStream, AppendResult, StreamAppend
-from allsource.storage.model.append import STREAMS_MAX, AppendRequest, append_request, partition_of_append
+from allsource.storage.model.append import STREAMS_MAX, AppendRequest, partition_of_append
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -27,6 +27,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.queries import append_of, marks_alone, packed_parts
 from allsource.storage.repository import EventStreamRepository
 from tests.storage.model.pure_log import PureLog
 from tests.storage.repository_backend import RepositoryBackend, new, sharing_a_partition
@@ -79,8 +80,9 @@ def expected_outcome(log: PureLog, step: Step) -> Any:
 
 def packed(step: Step) -> AppendRequest:
     """The request that a partition's leader would receive."""
-    partition = -1 if step.appends or step.expected_tag is not None else PARTITION
-    request = append_request("appends", step.appends, step.expected_tag, step.marks, partition)
+    if not step.appends and step.expected_tag is None:
+        return marks_alone(PARTITION, step.marks, 32)
+    request = append_of(packed_parts("appends", step.appends, compress=True), step.expected_tag, step.marks)
     partition_of_append(request, 32)
     return request
 

@@ -1,6 +1,7 @@
 """The contract suite that every `EventStreamRepository` must pass.
 
-A backend's test module subclasses `RepositoryContract` and supplies a `backend` fixture.
+A backend's test module subclasses `RepositoryContract` and supplies a `backend` fixture. The client and the
+blocking forms pass its part `CallsContract`.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import as_microseconds as as_us
 from allsource.storage.repository import EventStreamRepository
 from tests.foreign import foreign_event
+from tests.storage.calls_contract import CallsContract
 from tests.storage.decision_contract import DecisionContract
 from tests.storage.following_contract import FollowingContract
 from tests.storage.reading_contract import ReadingContract
@@ -37,7 +39,7 @@ from tests.storage.writing_contract import WritingContract
 
 
 class RepositoryContract(
-    ReadingContract, WritingContract, DecisionContract, TagContract, FollowingContract
+    ReadingContract, WritingContract, DecisionContract, TagContract, FollowingContract, CallsContract
 ):
     """The tests that every repository must pass."""
 

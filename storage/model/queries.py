@@ -1,0 +1,235 @@
+"""Builds appends and reads from a caller's arguments, which mean the same to a client and a repository.
+
+A bad argument raises `InvalidRequest` before it reaches a node or a backend. The reads of events are those
+of `pages`, but their `limit` may apply to a result that spans several pages. Each caller validates the
+limit under its own name for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Literal, NamedTuple, TypeAlias
+
+from allsource.storage.model.append import (
+    AppendPart,
+    AppendRequest,
+    append_parts,
+    as_marks,
+    check_expected_tag,
+    check_marks,
+)
+from allsource.storage.model.arguments import flag, is_deprecated_zero, seconds, shown, text, whole_number
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.expected import ANY
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
+from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
+from allsource.storage.model.subscriptions import Types, types_of
+from allsource.storage.model.times import as_microseconds
+
+Consistency: TypeAlias = Literal["linearizable", "local"]
+
+NO_LIMIT = 1 << 62
+"""The limit of a query without one."""
+TIMEOUT_S_MAX = 600.0
+"""Nodes abandon a request after this time, whatever timeout it has."""
+_NO_TYPES = ()
+
+
+# -- appending
+
+
+def packed_parts(argument: str, parts: Iterable[object], *, compress: bool) -> tuple[AppendPart, ...]:
+    """The events for several streams, packed. `argument` is the caller's name for `parts`."""
+    if isinstance(parts, str | bytes) or not isinstance(parts, Iterable):
+        raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {shown(parts)}")
+    return tuple(append_parts(argument, parts, compress=compress))
+
+
+def append_of(
+    parts: tuple[AppendPart, ...], expected_tag: int | None, marks: Iterable[tuple[str, int, int]]
+) -> AppendRequest:
+    """Build an append of these parts. `partition_of_append` checks that they share a partition."""
+    if expected_tag is None and marks == ():  # the common case
+        return new_tuple(AppendRequest, (parts, ANY, (), -1))
+    tag = ANY if expected_tag is None else whole_number("expected_tag", expected_tag, 0)
+    request = AppendRequest(parts, tag, marks_of(marks))
+    if tag != ANY:
+        check_expected_tag(request)
+    return request
+
+
+def marks_alone(partition: int, marks: Iterable[tuple[str, int, int]], partitions: int) -> AppendRequest:
+    """An append without events."""
+    checked_partition(partition, partitions)
+    moved = marks_of(marks)
+    if not moved:
+        raise InvalidRequest("marks is empty: name at least one")
+    return AppendRequest((), ANY, moved, partition)
+
+
+def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:
+    """The marks that an append moves."""
+    if isinstance(marks, str | bytes) or not isinstance(marks, Iterable):
+        raise InvalidRequest(f"marks must be a list of Mark, not {shown(marks)}")
+    moved = as_marks(marks)
+    check_marks(moved)
+    return moved
+
+
+# -- reading
+
+
+def stream_read(
+    stream: str,
+    from_version: int | None,
+    limit: int,
+    backward: bool,
+    types: Types,
+    not_types: Types,
+    as_of: datetime | None,
+    consistency: Consistency,
+    token: str,
+) -> ReadStream:
+    """Build a stream read. The caller checks the token when it knows the partition."""
+    check_stream_id(stream)
+    fields = (
+        stream,
+        0 if from_version is None else _start("from_version", from_version),
+        limit,
+        backward is False or not flag("backward", backward),
+        () if types is _NO_TYPES else types_of("types", types),
+        () if not_types is _NO_TYPES else types_of("not_types", not_types),
+        0 if as_of is None else until_of(as_microseconds(as_of)),
+        is_local(consistency),
+        text("token", token),
+        False,
+    )
+    return new_tuple(ReadStream, fields)
+
+
+def stream_info_read(stream: str, consistency: Consistency, token: str) -> ReadStream:
+    """Build a read of a stream's metadata."""
+    check_stream_id(stream)
+    return ReadStream(stream, limit=0, local=is_local(consistency), token=text("token", token))
+
+
+def partition_read(
+    partition: int,
+    from_position: int | None,
+    limit: int,
+    backward: bool = False,
+    prefix: str = "",
+    types: Types = (),
+    not_types: Types = (),
+    since: datetime | None = None,
+    until: datetime | None = None,
+    consistency: Consistency = "linearizable",
+    token: str = "",
+) -> ReadPartition:
+    """Build a partition read. The caller checks that the store has the partition."""
+    check_beginning(prefix, "prefix")
+    return ReadPartition(
+        whole_number("partition", partition, 0),
+        0 if from_position is None else _start("from_position", from_position),
+        limit,
+        not flag("backward", backward),
+        prefix,
+        types_of("types", types),
+        types_of("not_types", not_types),
+        0 if since is None else max(0, as_microseconds(since)),
+        0 if until is None else until_of(as_microseconds(until)),
+        is_local(consistency),
+        text("token", token),
+    )
+
+
+def tag_read(
+    tag: str,
+    from_number: int | None,
+    limit: int,
+    backward: bool,
+    types: Types,
+    not_types: Types,
+    consistency: Consistency,
+    token: str,
+) -> ReadTag:
+    """Build a tag read."""
+    check_tag(tag)
+    return ReadTag(
+        tag,
+        0 if from_number is None else whole_number("from_number", from_number),
+        limit,
+        not flag("backward", backward),
+        types_of("types", types),
+        types_of("not_types", not_types),
+        is_local(consistency),
+        text("token", token),
+    )
+
+
+class StreamsRead(NamedTuple):
+    """A query for the metadata of up to `limit` streams, in UTF-8 byte order of their names."""
+
+    partition: int | None
+    """None merges the streams of all partitions into one order."""
+    prefix: str
+    after: str
+    """Only streams that sort after this name."""
+    limit: int
+
+
+def streams_read(
+    partition: int | None, prefix: str, after: str, limit: int, partitions: int
+) -> StreamsRead:
+    """Build a listing of streams, for a store with this many partitions."""
+    check_beginning(prefix, "prefix")
+    check_beginning(after, "after")
+    chosen = None if partition is None else checked_partition(partition, partitions)
+    return StreamsRead(chosen, prefix, after, limit)
+
+
+# -- single arguments
+
+
+def checked_partition(partition: int, partitions: int) -> int:
+    """Return `partition`. Raises `InvalidRequest` unless a store with this many partitions has it."""
+    return whole_number("partition", partition, 0, partitions - 1)
+
+
+def partition_numbers(partitions: Iterable[int] | None) -> list[int] | None:
+    """The partitions to be scanned; None for all."""
+    if partitions is None:
+        return None
+    if isinstance(partitions, str | bytes) or not isinstance(partitions, Iterable):
+        raise InvalidRequest(f"partitions must be partition numbers, not {shown(partitions)}")
+    return [whole_number("partitions", partition, 0) for partition in partitions]
+
+
+def limit_of(limit: int | None) -> int:
+    """Validate a `limit`. None means no limit."""
+    return NO_LIMIT if limit is None else whole_number("limit", limit)
+
+
+def page_size(limit: int | None) -> int:
+    """Like `limit_of`, for a repository, where 0 is the deprecated form of None."""
+    return NO_LIMIT if is_deprecated_zero(limit, "limit_zero") else limit_of(limit)
+
+
+def timeout_of(timeout_s: object) -> float:
+    """Validate a timeout."""
+    return seconds("timeout_s", timeout_s, TIMEOUT_S_MAX)
+
+
+def is_local(consistency: Consistency) -> bool:
+    """Whether any replica may serve the read."""
+    if isinstance(consistency, str) and consistency in ("linearizable", "local"):
+        return consistency == "local"
+    raise InvalidRequest(f'consistency must be "linearizable" or "local", not {shown(consistency)}')
+
+
+def _start(name: str, value: int) -> int:
+    """Where a read starts. 0 is the deprecated way to ask for the default."""
+    return 0 if is_deprecated_zero(value, "from_zero") else whole_number(name, value)
