@@ -33,6 +33,7 @@ import msgspec
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import too_many_events
+from allsource.storage.model.json_text import check_utf8
 
 DEPTH_HEADROOM = 300
 """Python 3.11 lets C code recurse about a thousand levels, including Python frames (later versions about
@@ -46,7 +47,6 @@ OPEN_KEYS_MAX = 100
 WHITE_SPACE = b" \t\r\n"
 
 _OTHER = object()
-_UTF8_STEP = 64 << 10
 _MESSAGE_MAX = 300
 _WS = rb"[ \t\n\r]*"
 _KEY = rb'"((?:[^"\\]++|\\.)*+)"' + _WS + rb":" + _WS
@@ -119,7 +119,7 @@ def value_in(text: bytes) -> bytes:
 def members(text: bytes) -> dict[str, bytes]:
     """The members of a JSON object in UTF-8, each value as written. Raises `InvalidRequest`, also for a
     duplicate key. Unlike `decode`, it takes any number of keys, and leaves `check_depth` to the caller."""
-    _check_utf8(text)
+    check_utf8(text)
     try:
         found, plain = _decode(text, _members)
     except RecursionError as error:
@@ -159,7 +159,7 @@ def decode_each(text: bytes, shape: type[Item], items_max: int) -> Iterator[dict
 
 def _shaped(text: bytes, shape: Any, items_max: int) -> tuple[Any, bytes]:
     """The decoded value, and the text that msgspec was given."""
-    _check_utf8(text)
+    check_utf8(text)
     try:
         _item_budget.most = items_max
         return _decode(text, _decoder(shape))
@@ -171,20 +171,10 @@ def _shaped(text: bytes, shape: Any, items_max: int) -> tuple[Any, bytes]:
         raise InvalidRequest(f"the body is not valid JSON: {error}") from error
 
 
-def is_json(text: bytes) -> bool:
-    """Whether the bytes are one JSON value that can be embedded in a document unchanged."""
-    try:
-        _check_utf8(text)
-        _decode(text, _skip)
-    except (InvalidRequest, msgspec.DecodeError, RecursionError):
-        return False
-    return True
-
-
 def check_json(text: bytes) -> None:
     """Raise `InvalidRequest` unless the bytes are one JSON value, and no deeper than `DEPTH_HEADROOM`
     allows."""
-    _check_utf8(text)
+    check_utf8(text)
     try:
         _decode(text, _skip)
         check_depth(text)
@@ -234,23 +224,6 @@ def _without_surrogates(text: bytes) -> bytes | None:
             plain[escape.start() : escape.end()] = b"\\u0061"
         behind = escape.start() + 1
     return bytes(plain) if escapes else None
-
-
-def _check_utf8(text: bytes) -> None:
-    """Raise `InvalidRequest` unless the bytes are UTF-8. Decodes in steps, because the whole string could
-    take four times the memory."""
-    if text.isascii():
-        return
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    view, at = memoryview(text), 0
-    try:
-        for at in range(0, len(text), _UTF8_STEP):
-            decoder.decode(view[at : at + _UTF8_STEP])
-        decoder.decode(b"", final=True)
-    except UnicodeDecodeError as error:
-        raise InvalidRequest(
-            f"the text is not UTF-8 (near byte {at + error.start}); save it as UTF-8"
-        ) from error
 
 
 _WORDING = (

@@ -36,7 +36,6 @@ from allsource.node.http.cloudevents.attributes import BATCH as CLOUD_EVENTS
 from allsource.node.http.cloudevents.outgoing import batch
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.negotiation import preferred_type
-from allsource.node.http.rawjson import is_json
 from allsource.node.http.shapes import (
     Appended,
     AppendedPart,
@@ -47,6 +46,7 @@ from allsource.node.http.shapes import (
 )
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event
+from allsource.storage.model.json_text import is_json
 from allsource.storage.model.partition import OWN, is_unlisted, tag_of
 from allsource.storage.model.times import rfc3339
 

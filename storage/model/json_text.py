@@ -7,6 +7,7 @@ may contain the escape `"\\ud800"` (§8.2).
 
 from __future__ import annotations
 
+import codecs
 import json
 import re
 from collections import Counter, deque
@@ -23,6 +24,7 @@ from allsource.storage.model.errors import InvalidRequest
 
 _AROUND_SHOWN = 30
 """How many characters an error message shows on each side of the error."""
+_UTF8_STEP = 64 << 10
 
 
 def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes:
@@ -167,12 +169,35 @@ def _parse(raw: bytes, what: str, decoder: json.JSONDecoder, first_line: int = 1
 
 
 def is_json(raw: bytes) -> bool:
-    """Whether stored bytes are one JSON value. A client may have labelled other bytes as JSON."""
+    """Whether stored bytes are one JSON value, which a document can embed unchanged. A client may have
+    labelled other bytes as JSON. It builds no values, so no input costs more than its length."""
     try:
-        check_json(raw, "")
-    except InvalidRequest:
+        check_utf8(raw)
+        try:
+            _skip(raw)
+        except msgspec.DecodeError:
+            # msgspec rejects lone surrogates. Another first digit makes an escape no more or less valid.
+            _skip(raw.replace(b"\\ud", b"\\u0").replace(b"\\uD", b"\\u0"))
+    except (InvalidRequest, msgspec.DecodeError, RecursionError):
         return False
     return True
+
+
+def check_utf8(text: bytes) -> None:
+    """Raise `InvalidRequest` unless the bytes are UTF-8. Decodes in steps, because the whole string could
+    take four times the memory."""
+    if text.isascii():
+        return
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    view, at = memoryview(text), 0
+    try:
+        for at in range(0, len(text), _UTF8_STEP):
+            decoder.decode(view[at : at + _UTF8_STEP])
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(
+            f"the text is not UTF-8 (near byte {at + error.start}); save it as UTF-8"
+        ) from error
 
 
 _DELETE = "\x7f"

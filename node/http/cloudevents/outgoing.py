@@ -23,9 +23,9 @@ from allsource.node.http.cloudevents.attributes import (
     from_metadata,
     is_time,
 )
-from allsource.node.http.rawjson import is_json
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, Event
+from allsource.storage.model.json_text import is_json
 from allsource.storage.model.partition import DOT_SEGMENTS
 from allsource.storage.model.times import rfc3339
 

@@ -14,10 +14,13 @@ from hypothesis import strategies as st
 from allsource.config.schema import Limits
 from allsource.node.http import json_bodies, msgpack_bodies, rawjson
 from allsource.node.http.appends import AppendDraft, request_of
-from allsource.node.http.rawjson import SURROGATES_MAX, is_json
+from allsource.node.http.rawjson import SURROGATES_MAX
+from allsource.node.http.responses import event_json
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.json_text import is_json
 from tests.json_values import JSON_VALUES
 from tests.memory import at_most
 
@@ -208,6 +211,12 @@ def test_lone_surrogates_in_data_are_kept_up_to_a_limit() -> None:
     assert json_bodies.one_stream(around(half), 9).streams[0].events[0].data.raw == half
     with pytest.raises(InvalidRequest, match="an unpaired surrogate"):
         json_bodies.one_stream(around(half[:-1] + b'\\ud800"'), 9)
+
+
+def test_a_response_embeds_all_json_that_a_client_can_store() -> None:
+    sent = NewEvent("T", b'"' + b"\\ud800" * (SURROGATES_MAX + 1) + b'"')
+    stored = Event("s", 1, 0, 1, 1, *sent, 0)
+    assert json.loads(event_json(stored))["data"] == json.loads(sent.data)
 
 
 def test_accepted_nesting_is_still_valid_from_a_deeper_call_stack() -> None:

@@ -44,6 +44,8 @@ def test_on_one_line(text: str, line: str) -> None:
     [
         *(b"1", b' {"a": "\\ud800"} ', '"é"'.encode(), b"1e999"),
         pytest.param(b"9" * 5000, id="long"),
+        pytest.param(b'"' + b"\\ud800" * 20_000 + b'"', id="many lone surrogates"),
+        b'["\\\\ud", "\\uDC00"]',
         pytest.param(b"[" * 200 + b"]" * 200, id="deep"),
     ],
 )
@@ -56,6 +58,7 @@ def test_valid_json_is_accepted(raw: bytes) -> None:
     [
         *(b"", b"x", b"1 2", b"NaN", b"-Infinity", b"\xff", b'"\xff"', b"\xef\xbb\xbf1", b"'a'", b'"\n"'),
         pytest.param(b"[" * 1_000_000, id="tower"),
+        *(b'"\\ud80"', b'"\\udxyz"', b'["\\ud800"'),
     ],
 )
 def test_invalid_json_is_rejected(raw: bytes) -> None:
