@@ -259,7 +259,7 @@ class DeletionContract:
         self, events: EventStreamRepository, before: int
     ) -> None:
         await events.append(A, numbers(1, 150))
-        iteration = events.stream(A)
+        iteration = events.stream(A, page=20)
         await anext(iteration)
         await events.truncate(A, before)
         with pytest.raises(EventsDeleted):
