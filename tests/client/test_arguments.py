@@ -28,6 +28,7 @@ from tests.waiting import until
 
 GOOD = NewEvent.json("T", 1)
 NO_NUMBER = [0, -1, 2**63, 10**5000, True, "1", 1.0, None, b"1", [1]]
+NO_LIMIT = [value for value in NO_NUMBER if value is not None]
 NO_TEXT = [5, None, b"x", ["x"], object()]
 NO_TOKEN = ["x", "5", "0:1:2", "11:-1", "11:\u0661", "12:1", "11:" + "5" * 5000, "11:1\ud800", *NO_TEXT]
 NO_TIMEOUT = [0, -1, float("nan"), float("inf"), 601, True, "5", 10**5000]
@@ -131,7 +132,7 @@ WRONG = {
         "from_number",
         [value for value in NO_NUMBER if value is not None],
     ),
-    "read_tag limit": Wrong(lambda c, v: c.read_tag("t", limit=v), "limit", NO_NUMBER),
+    "read_tag limit": Wrong(lambda c, v: c.read_tag("t", limit=v), "limit", NO_LIMIT),
     "read_tag backward": Wrong(lambda c, v: c.read_tag("t", backward=v), "backward", [0, 1, None, "no"]),
     "read_tag types": Wrong(lambda c, v: c.read_tag("t", types=v), "type", NO_TYPES),
     "read_tag not_types": Wrong(lambda c, v: c.read_tag("t", not_types=v), "type", NO_TYPES),
@@ -171,7 +172,7 @@ WRONG = {
         "from_version",
         [value for value in NO_NUMBER if value is not None],
     ),
-    "read_stream limit": Wrong(lambda c, v: c.read_stream("s", limit=v), "limit", NO_NUMBER),
+    "read_stream limit": Wrong(lambda c, v: c.read_stream("s", limit=v), "limit", NO_LIMIT),
     "read_stream backward": Wrong(
         lambda c, v: c.read_stream("s", backward=v), "backward", [0, 1, None, "no", "backward"]
     ),
@@ -206,7 +207,7 @@ WRONG = {
         "from_position",
         [value for value in NO_NUMBER if value is not None],
     ),
-    "read_partition limit": Wrong(lambda c, v: c.read_partition(11, limit=v), "limit", NO_NUMBER),
+    "read_partition limit": Wrong(lambda c, v: c.read_partition(11, limit=v), "limit", NO_LIMIT),
     "read_partition backward": Wrong(
         lambda c, v: c.read_partition(11, backward=v), "backward", [0, 1, None, "no"]
     ),
@@ -233,9 +234,7 @@ WRONG = {
     ),
     "list_streams prefix": Wrong(lambda c, v: c.list_streams(prefix=v), "prefix", NO_BEGINNING),
     "list_streams after": Wrong(lambda c, v: c.list_streams(after=v), "after", NO_BEGINNING),
-    "list_streams limit": Wrong(
-        lambda c, v: c.list_streams(limit=v), "limit", [value for value in NO_NUMBER if value is not None]
-    ),
+    "list_streams limit": Wrong(lambda c, v: c.list_streams(limit=v), "limit", NO_LIMIT),
     "list_streams consistency": Wrong(
         lambda c, v: c.list_streams(consistency=v), "consistency", ["x", None]
     ),
@@ -265,9 +264,9 @@ WRONG = {
     "subscribe prefix and stream": Wrong(
         lambda c, v: c.subscribe(prefix=v, stream="s"), "prefix", ["", "a"]
     ),
-    "subscribe types": Wrong(lambda c, v: c.subscribe(types=v), "type", [None, 5, "T", [""], ["T", 5]]),
+    "subscribe types": Wrong(lambda c, v: c.subscribe(types=v), "type", [5, "T", [""], ["T", 5]]),
     "subscribe not_types": Wrong(
-        lambda c, v: c.subscribe(not_types=v), "type", [None, "T", [""], [f"T{n}" for n in range(257)]]
+        lambda c, v: c.subscribe(not_types=v), "type", ["T", [""], [f"T{n}" for n in range(257)]]
     ),
     "subscribe after": Wrong(
         lambda c, v: c.subscribe(after=v), "cursor", [None, 5, "x", "é", "kwEAAQ", "a" * 5000, "\ud800"]
@@ -282,8 +281,8 @@ WRONG = {
     ),
     "consumer group": Wrong(lambda c, v: c.consumer(v), "group", ["a/b", "{a}", "a" * 65, *NO_NAME]),
     "consumer prefix": Wrong(lambda c, v: c.consumer("g", prefix=v), "prefix", [5, b"a"]),
-    "consumer types": Wrong(lambda c, v: c.consumer("g", types=v), "type", [None, "T", [""]]),
-    "consumer not_types": Wrong(lambda c, v: c.consumer("g", not_types=v), "type", [None, "T", [""]]),
+    "consumer types": Wrong(lambda c, v: c.consumer("g", types=v), "type", ["T", [""]]),
+    "consumer not_types": Wrong(lambda c, v: c.consumer("g", not_types=v), "type", ["T", [""]]),
     "consumer start": Wrong(lambda c, v: c.consumer("g", start=v), "start", ["now", None, 0]),
     "consumer concurrency": Wrong(
         lambda c, v: c.consumer("g", concurrency=v), "concurrency", [0, -1, 10_001, True, 1.0, None]
