@@ -36,15 +36,20 @@ PACKAGES: dict[str, str] = {
 """A package that moved -> its new name. Its modules moved with it, unless `MODULES` says otherwise."""
 
 MODULES: dict[str, str] = {
+    "client.addresses": "client.cluster_map",
     "client.blocking_groups": "client.blocking",
     "client.blocking_subscription": "client.blocking",
+    "client.consuming.error_text": "client.consuming.attempts",
     "client.consuming.holding": "client.consuming.partition_worker",
     "client.consuming.persistence": "client.consuming.retry",
+    "client.consuming.progress": "client.consuming.partition_worker",
+    "client.consuming.table_schema": "client.consuming.tables",
     "client.encryption": "client.tls",
     "client.facts": "client.paging",
     "client.following": "client.feed",
     "client.gate": "client.inflight",
     "client.life": "client.client",
+    "client.same_cluster": "client.opening",
     "client.statistics": "client.paging",
     "client.watch": "client.monitor",
     "cluster.budgets.deliveries": "cluster.budgets.peer_inbox",
@@ -202,6 +207,8 @@ MODULES: dict[str, str] = {
     "storage.stream_repository": "storage.embedded.stream_repository storage.model.queries",
     "storage.streams": "storage.model.streams",
     "storage.writes": "storage.model.writes",
+    "typed.following": "typed.store",
+    "typed.upcasting": "typed.registry",
 }
 """A module that no longer exists -> the modules that hold its names, searched in order. All are below
 `allsource`."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from allsource.cli.control.status import ClusterStatus, NodeStatus, PartitionStatus, together
-from allsource.client.addresses import read_address
+from allsource.client.cluster_map import read_address
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.liveness import DOWN
 

@@ -4,7 +4,7 @@ client                 `Client`, the asynchronous API
 blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
 errors, pages          the client's own errors, and the results of reads
-arguments, addresses   validate a call's arguments and build its request (pure)
+arguments              validates a call's arguments and builds its request (pure)
 calls                  decides what one attempt's error means for the whole call (pure)
 dispatch               sends and retries calls until their deadline
 inflight               bounds the calls in flight
@@ -12,7 +12,7 @@ paging, unpacking      reads of several pages, and bounded decompression of a pa
 limits                 the size limits that a node announces
 feed                   the long polls behind subscriptions
 connection, dialler    one connection, and reconnecting; tls builds the TLS context
-opening, same_cluster  the first connection, and the check that all nodes are of one cluster
+opening                the first connection, and the check that all nodes are of one cluster
 cluster_map, routes, monitor
                        which node leads each partition, and how the client finds out
 

@@ -10,8 +10,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterable
 
-from allsource.client.addresses import read_address
-from allsource.client.cluster_map import Address
+from allsource.client.cluster_map import Address, read_address
 from allsource.cluster.protocol.requests import (
     DescribeCluster,
     GroupHeartbeat,

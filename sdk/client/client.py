@@ -37,10 +37,16 @@ from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed, outdated_nodes
 from allsource.client.feed import ClientFeed
 from allsource.client.inflight import InflightLimit
-from allsource.client.opening import compare_seeds, connect_to_one, secret_hint, shut_out, two_clusters
+from allsource.client.opening import (
+    SameCluster,
+    compare_seeds,
+    connect_to_one,
+    secret_hint,
+    shut_out,
+    two_clusters,
+)
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
-from allsource.client.same_cluster import SameCluster
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.requests import (
     AppendRequest,

@@ -11,9 +11,8 @@ import asyncio
 import random
 from collections.abc import Callable, Iterable, Mapping
 
-from allsource.client.addresses import members_in
 from allsource.client.calls import ANSWER_OF, Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
-from allsource.client.cluster_map import Address, ClusterMap
+from allsource.client.cluster_map import Address, ClusterMap, members_in
 from allsource.client.connection import AlreadyConnected, NodeConnection
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.client.inflight import InflightLimit

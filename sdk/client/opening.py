@@ -1,4 +1,5 @@
-"""Opens a client: waits for the first node, and fails early where waiting cannot help.
+"""Opens a client: waits for the first node, and fails early where waiting cannot help. It also keeps the
+client with one cluster.
 
 A node that is down may come up, so the client waits until its timeout. A node that rejects the client, or a
 server that is not a node, will do the same later. The caller then gets that reason at once instead of a
@@ -15,8 +16,8 @@ from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected
 from allsource.client.dialler import Dialler
 from allsource.client.errors import ConnectionRefused
-from allsource.client.same_cluster import TwoClusters
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.origin import WRONG_CLUSTER, NoOriginCheck, Origin
 from allsource.config.addresses import written_address
 from allsource.config.text_file import is_quoted, padding_of
 from allsource.storage.model.errors import AllsourceError, Unavailable
@@ -33,6 +34,41 @@ _PERMANENT = frozenset(
     ("frame_too_large", "malformed", "tls", "tls_needed", "version", "wrong_cluster", "wrong_secret")
 )
 """The protocol's codes for permanent rejections. Others, such as too many connections, are temporary."""
+
+
+class TwoClusters(Exception):
+    """The cause of a `ProtocolError`: a node belongs to another cluster than the first node that the client
+    reached. It is not a subclass, because compiled code accepts no subclass of `ProtocolError`."""
+
+
+class SameCluster(NoOriginCheck):
+    """Refuses a node whose founding id is not `founding_id`: the given one, or else the first one seen.
+
+    Two clusters that were founded from one file accept the same secret and `cluster_id`; their founding ids
+    differ (`cluster.membership.founding`). A client that used both would write one stream in two places.
+    """
+
+    def __init__(self, founding_id: str) -> None:
+        self.founding_id = founding_id
+        self.is_given = bool(founding_id)
+
+    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+        found = origin.founding_id if origin is not None else ""
+        self.founding_id = self.founding_id or found
+        if found in ("", self.founding_id):
+            return
+        if self.is_given:  # the caller has said which cluster counts, so its other nodes stay in use
+            raise ProtocolError(
+                WRONG_CLUSTER,
+                f"node {node_id} belongs to the cluster with founding id {found}, not {self.founding_id}",
+            )
+        raise ProtocolError(
+            WRONG_CLUSTER,
+            f"node {node_id} belongs to another cluster (founding id {found}) than the one this client "
+            f"reached first ({self.founding_id}). If the cluster was re-created on purpose, open a new "
+            "client. Otherwise a node was wiped and has founded a second cluster: stop that node, and "
+            "replace it with `allsource cluster replace`",
+        ) from TwoClusters()
 
 
 async def connect_to_one(

@@ -11,7 +11,6 @@ subscription  subscriptions to an application's sequence
 context       the recorders' operations, which run in the repository's event loop
 sequences     maps a context's events to streams, versions and tag numbers
 notification_ids  maps tag numbers to ids that a restore never reuses
-caching       checks the library's cached aggregates for removals
 removed       reports deleted and erased events to the readers of a sequence
 mapping       converts between the library's stored events and ours
 retrying      retries appends whose outcome is unknown

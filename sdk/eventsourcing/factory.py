@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, TypeVar
 from urllib.parse import quote
 
+from eventsourcing.application import AggregateNotFoundError
 from eventsourcing.persistence import (
     AggregateRecorder,
     ApplicationRecorder,
@@ -14,8 +16,8 @@ from eventsourcing.persistence import (
 from eventsourcing.utils import Environment, resolve_topic
 
 from allsource.eventsourcing.async_recorders import AsyncAllsourceRecorder
-from allsource.eventsourcing.caching import CacheCheck
 from allsource.eventsourcing.context import EVENTS, SNAPSHOTS
+from allsource.eventsourcing.errors import StaleAggregateError
 from allsource.eventsourcing.library import InfrastructureFactoryError
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,
@@ -26,6 +28,7 @@ from allsource.eventsourcing.recorders import (
     AllsourceTrackingRecorder,
 )
 from allsource.eventsourcing.sharing import Lease
+from allsource.storage.model.answers import Removals
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import check_tag
 from allsource.storage.repository import open_repository
@@ -36,6 +39,55 @@ _CACHE_SIZE = "AGGREGATE_CACHE_MAXSIZE"
 
 _Recorder = TypeVar("_Recorder", bound=AllsourceRecorder)
 _AsyncRecorder = TypeVar("_AsyncRecorder", bound=AsyncAllsourceRecorder)
+_LOAD = {"originator_id", "gt", "lte"}
+_UPDATE = {"originator_id", "gt"}
+_INTACT = Removals()
+
+
+class CacheCheck:
+    """Keeps the library's aggregate cache from serving an aggregate whose events were removed.
+
+    The library updates a cached aggregate with the events after its version. A deletion adds no such event,
+    and an aggregate that is created again reuses the versions. So each update also compares what has been
+    removed from the stream with what had been when the aggregate was loaded. Only the application can evict
+    an aggregate, so a difference is an error.
+
+    The library has no hook for its cache. So this replaces `get`, the method of an application's event
+    store, and recognizes the cache's two calls by their arguments.
+    """
+
+    def __init__(self, get: Callable[..., Any], recorder: AllsourceRecorder) -> None:
+        self._get = get
+        self._recorder = recorder
+        self._loaded_with: dict[object, Removals] = {}
+        """By aggregate id, for the aggregates that were loaded after a removal."""
+
+    def __call__(self, *arguments: Any, **named: Any) -> Any:
+        aggregate = named.get("originator_id")
+        if named.keys() == _LOAD and named["lte"] is None:
+            removals = self._removals(aggregate)  # first, so that a concurrent removal counts as later
+            events = self._get(*arguments, **named)
+            if removals is not None and removals != _INTACT:
+                self._loaded_with[aggregate] = removals
+            return events
+        events = self._get(*arguments, **named)
+        if named.keys() == _UPDATE:
+            self._check(aggregate)
+        return events
+
+    def _check(self, aggregate: object) -> None:
+        removals = self._removals(aggregate)
+        if removals is None:
+            raise AggregateNotFoundError(f"Aggregate {aggregate!r} was deleted.")
+        if removals != self._loaded_with.get(aggregate, _INTACT):
+            raise StaleAggregateError(
+                f"events of aggregate {aggregate!r} were removed after it was cached. Evict it with"
+                " `repository.cache.get(id, evict=True)`, and load it again"
+            )
+
+    def _removals(self, aggregate: object) -> Removals | None:
+        recorder = self._recorder
+        return recorder.repository.ask(recorder.context.sequences.removals, aggregate)
 
 
 class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):

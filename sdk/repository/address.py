@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
-from allsource.client.addresses import read_address
+from allsource.client.cluster_map import read_address
 from allsource.config.placeholders import variable_in
 from allsource.config.text_file import trimmed
 from allsource.storage.model.arguments import shown

@@ -1,11 +1,9 @@
 """Events as instances of an application's classes, over a client or a repository.
 
-registry   `EventTypes`, which maps classes to event types (pure)
+registry   `EventTypes`, which maps classes to event types, and upcasts old events (pure)
 codecs     encodes pydantic, msgspec, attrs and dataclass values (pure)
-upcasting  converts the data of old events to the current version (pure)
-store      `Typed`, which appends and reads values
+store      `Typed`, which appends and reads values, and `TypedSubscription`
 snapshots  `Snapshots`, which stores the state that a stream's events fold to
-following  `TypedSubscription`
 bases      one interface to a client and a repository
 errors     `UnreadableEvent` and `ErasedEvent`
 
@@ -20,10 +18,9 @@ type must be imported by then.
 
 from allsource.typed.codecs import Codec
 from allsource.typed.errors import ErasedEvent, UnreadableEvent
-from allsource.typed.following import TypedBatch, TypedSubscription
 from allsource.typed.registry import EventTypes, Recorded
 from allsource.typed.snapshots import Loaded, Snapshots
-from allsource.typed.store import Typed
+from allsource.typed.store import Typed, TypedBatch, TypedSubscription
 
 __all__ = [
     "Codec",

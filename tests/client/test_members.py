@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from allsource.client import Client, NewEvent
-from allsource.client.addresses import members_in
+from allsource.client.cluster_map import members_in
 from tests.client.fake_node import SECRET, FakeCluster, FakeNode
 
 

@@ -23,7 +23,7 @@ from allsource.cli.app import USAGE
 from allsource.cli.control.ports import free_ports
 from allsource.cli.targets import connect
 from allsource.cli.web import web_of
-from allsource.client.addresses import members_in
+from allsource.client.cluster_map import members_in
 from allsource.cluster.budgets.time_slices import SHARED_US
 from allsource.cluster.membership.addresses import AddressBook
 from allsource.cluster.membership.changes import apply, founding_map, members_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.progress import Progress
+from allsource.client.consuming.partition_worker import Progress
 from allsource.storage.model.events import Event
 
 

@@ -42,6 +42,5 @@ PURE = (
     "allsource.typed.codecs",
     "allsource.typed.errors",
     "allsource.typed.registry",
-    "allsource.typed.upcasting",
 )
 """Code that can be tested and simulated without a socket, a clock or randomness."""

@@ -8,15 +8,12 @@
     await bill.run()
 
 consumer          keeps this process in the group, and takes the partitions that the coordinator assigns
-definition        decides whether this member's filter lets it take partitions
 prefetch          bounds the events that a member has fetched and not handled
 partition_worker  handles one partition, from its `claim` to its release
-attempts          retries the handler; progress tracks what is done, and parking keeps dead letters
+attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
 failures          records why a member stopped
-error_text        removes event data from the errors that a group stores
 tables            store the group's position in the user's database; table_parking adds dead letters to it
-table_schema      creates that table, also while other workers do
 group             inspects and changes a group from outside
 options, errors, store, retry
                   settings, errors, the client interface, and retries of cluster calls

@@ -15,7 +15,7 @@ class HandlerFailed(AllsourceError):
 
     code = "handler_failed"
     stored_message = ""
-    """The message without the event's data, if it has any (`error_text`)."""
+    """The message without the event's data, if it has any (`attempts.without_data`)."""
 
 
 class PartitionLost(AllsourceError):

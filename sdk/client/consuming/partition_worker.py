@@ -33,7 +33,6 @@ from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
-from allsource.client.consuming.progress import Progress
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
@@ -61,6 +60,39 @@ LAST_MARK_S = 2.0
 """The timeout of the final move of the mark."""
 
 _log = logging.getLogger("allsource.consumer")
+
+
+class Progress:
+    """The handled positions of one partition, whose events may finish out of order. Every event up to
+    `position` is handled or filtered out."""
+
+    def __init__(self, position: int) -> None:
+        self._reached = position
+        self._open: dict[int, None] = {}
+        """The positions in progress, in order."""
+
+    @property
+    def position(self) -> int:
+        """The position after which a successor may resume."""
+        return next(iter(self._open)) - 1 if self._open else self._reached
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no event is in progress."""
+        return not self._open
+
+    def begin(self, position: int) -> None:
+        """Record that an event is in progress. Events start in order."""
+        self._open[position] = None
+        self._reached = position
+
+    def done(self, position: int) -> None:
+        """Record that an event is handled."""
+        del self._open[position]
+
+    def reach(self, position: int) -> None:
+        """Record that there are no other events to handle up to this position."""
+        self._reached = max(self._reached, position)
 
 
 class PartitionWorker:

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, closing
 import pytest
 
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
-from allsource.client.consuming.error_text import PLACEHOLDER, without_data
+from allsource.client.consuming.attempts import PLACEHOLDER, without_data
 from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.testing.node import MemoryNode
 

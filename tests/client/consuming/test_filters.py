@@ -9,7 +9,7 @@ import pytest
 
 from allsource.client import GroupFilter, InvalidRequest, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
-from allsource.client.consuming.definition import FilterCheck
+from allsource.client.consuming.consumer import FilterCheck
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S, until
