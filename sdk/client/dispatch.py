@@ -117,7 +117,7 @@ class Dispatcher:
             self._send(call)
         return call
 
-    def ask(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call:
+    def call_node(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call:
         """Send an internal request to exactly this node, bypassing the in-flight limit."""
         self.inflight.calls += 1
         call = self._new_call(request, -1, timeout_s, 0, False)
@@ -197,7 +197,7 @@ class Dispatcher:
         self.routes.relink()
         self.connected.set()
         self._retry_all()
-        self._monitor.look_now()
+        self._monitor.refresh_now()
         self._on_members(welcome.addresses)
 
     def answered(
@@ -248,7 +248,7 @@ class Dispatcher:
             del routes.open[node_id]
             routes.silent.discard(node_id)
             routes.relink()
-            self._monitor.look_soon()
+            self._monitor.refresh_soon()
         if not routes.open:
             self.connected.clear()
         self.take_over(connection, connection.calls())
@@ -266,10 +266,10 @@ class Dispatcher:
                 self._settle(call, error)
             case RetryAction.LATER:
                 if (wait_s := asked_to_wait_s(error)) == 0:
-                    self._monitor.look_soon()
+                    self._monitor.refresh_soon()
                 self._wait(call, wait_s)
             case RetryAction.ELSEWHERE:
-                self._monitor.look_soon()
+                self._monitor.refresh_soon()
                 self._pass_on(call, error, connection.node_id)
 
     def _pass_on(self, call: Call, error: AllsourceError, node_id: str) -> None:

@@ -24,17 +24,17 @@ DEAD_S = 3.0
 """A connection that is silent for this long is closed and redialled. Like the timeout of a probe, it is
 extended by two round trips of the connection, so that a slow network does not look like a dead node."""
 
-_LOOK_EVERY_S = 2.0
-_LOOK_SELDOM_S = 30.0
+_REFRESH_EVERY_S = 2.0
+_REFRESH_SELDOM_S = 30.0
 """The refresh interval while the client has only long polls."""
-_LOOK_SOON_S = 0.05
-_LOOK_TIMEOUT_S = 0.5
+_REFRESH_SOON_S = 0.05
+_REFRESH_TIMEOUT_S = 0.5
 
 
 class Dispatching(Protocol):
     """The methods of the dispatcher that the monitor uses."""
 
-    def ask(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call: ...
+    def call_node(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call: ...
     def leave_silent(self) -> None: ...
     def learn_view(self, view: ClusterView) -> None: ...
 
@@ -47,48 +47,50 @@ class ClusterMonitor:
         self._routes = routes
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
-        self._looked_at = 0.0
-        self._look_at = 0.0
+        self._refreshed_at = 0.0
+        self._refresh_at = 0.0
         self._awaiting_status: set[str] = set()
         self.is_used = False
         """Whether there was any call other than a long poll since the last refresh."""
 
-    def look_now(self) -> None:
+    def refresh_now(self) -> None:
         """Refresh the map now, unless a refresh is in flight."""
-        self._look_at = 0.0
+        self._refresh_at = 0.0
         if not self._awaiting_status:
-            self._look(self._loop.time())
+            self._refresh(self._loop.time())
 
-    def look_soon(self) -> None:
+    def refresh_soon(self) -> None:
         """Refresh the map within a few hundredths of a second."""
-        self._look_at = min(self._look_at, self._looked_at + _LOOK_SOON_S)
+        self._refresh_at = min(self._refresh_at, self._refreshed_at + _REFRESH_SOON_S)
 
     def tick(self, now: float) -> None:
         """Do whatever is due."""
         self._watch_silence(now)
         if self.is_used or any(one.pending for one in self._routes.open.values()):
-            self._look_at = min(self._look_at, self._looked_at + _LOOK_EVERY_S)
-        if now >= self._look_at and not (self._awaiting_status - self._routes.silent):
-            self._look(now)
+            self._refresh_at = min(self._refresh_at, self._refreshed_at + _REFRESH_EVERY_S)
+        if now >= self._refresh_at and not (self._awaiting_status - self._routes.silent):
+            self._refresh(now)
 
-    def _look(self, now: float) -> None:
+    def _refresh(self, now: float) -> None:
         connection = self._routes.other()
         if connection is not None and connection.node_id not in self._awaiting_status:
-            self._looked_at, self._look_at = now, now + _LOOK_SELDOM_S
+            self._refreshed_at, self._refresh_at = now, now + _REFRESH_SELDOM_S
             self.is_used = False
-            self._ask(connection)
+            self._request_status(connection)
 
-    def _ask(self, connection: NodeConnection) -> None:
+    def _request_status(self, connection: NodeConnection) -> None:
         node_id = connection.node_id
         self._awaiting_status.add(node_id)
-        call = self._dispatcher.ask(connection, DescribeCluster(), _extended(_LOOK_TIMEOUT_S, connection))
+        call = self._dispatcher.call_node(
+            connection, DescribeCluster(), _extended(_REFRESH_TIMEOUT_S, connection)
+        )
         call.future.add_done_callback(partial(self._on_status, node_id))
 
     def _ping(self, connection: NodeConnection) -> None:
         """Ask the node for any response."""
         node_id = connection.node_id
         self._awaiting_status.add(node_id)
-        call = self._dispatcher.ask(connection, Ping(), _extended(_LOOK_TIMEOUT_S, connection))
+        call = self._dispatcher.call_node(connection, Ping(), _extended(_REFRESH_TIMEOUT_S, connection))
         call.future.add_done_callback(partial(self._heard, node_id))
 
     def _heard(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
@@ -99,11 +101,11 @@ class ClusterMonitor:
     def _on_status(self, node_id: str, answer: asyncio.Future[ClusterView]) -> None:
         self._awaiting_status.discard(node_id)
         if answer.cancelled() or answer.exception() is not None:
-            self.look_soon()
+            self.refresh_soon()
             return
         self._dispatcher.learn_view(answer.result())
         if not self._routes.all_owners_are_connected():
-            self.look_soon()
+            self.refresh_soon()
 
     def _watch_silence(self, now: float) -> None:
         silences = {node: c.silence_s(now) for node, c in self._routes.open.items()}
@@ -114,11 +116,11 @@ class ClusterMonitor:
             self._routes.relink()
         quiet = {node for node, c in self._routes.open.items() if c.quiet_s(now) > QUIET_S}
         for node in fresh - self._awaiting_status:
-            self._ask(self._routes.open[node])  # any response will do
+            self._request_status(self._routes.open[node])  # any response will do
         for node in quiet - self._awaiting_status:
             self._ping(self._routes.open[node])
         if silent:
-            self.look_soon()
+            self.refresh_soon()
             self._dispatcher.leave_silent()
         for node, silence_s in silences.items():
             connection = self._routes.open[node]

@@ -38,7 +38,7 @@ class AsyncAllsourceAggregateRecorder(AsyncAllsourceRecorder):
 
     async def insert_events(self, stored_events: Sequence[StoredEvent]) -> Sequence[int] | None:
         """Record the events atomically. Raises `IntegrityError` if a version exists."""
-        await self.repository.answer(self.context.insert_events, stored_events)
+        await self.repository.call_async(self.context.insert_events, stored_events)
         return None
 
     async def select_events(
@@ -52,7 +52,7 @@ class AsyncAllsourceAggregateRecorder(AsyncAllsourceRecorder):
     ) -> Sequence[StoredEvent]:
         """Select an originator's events by version."""
         wanted = Range(gt, lte, desc, limit)
-        return await self.repository.answer(self.context.select_events, originator_id, wanted)
+        return await self.repository.call_async(self.context.select_events, originator_id, wanted)
 
 
 class AsyncAllsourceApplicationRecorder(AsyncAllsourceAggregateRecorder):
@@ -61,7 +61,7 @@ class AsyncAllsourceApplicationRecorder(AsyncAllsourceAggregateRecorder):
     async def insert_events(self, stored_events: Sequence[StoredEvent]) -> Sequence[int] | None:
         """Record the events atomically and return their notification ids. Raises `IntegrityError` if a
         version exists."""
-        return await self.repository.answer(self.context.insert_events, stored_events)
+        return await self.repository.call_async(self.context.insert_events, stored_events)
 
     async def select_notifications(
         self,
@@ -74,11 +74,11 @@ class AsyncAllsourceApplicationRecorder(AsyncAllsourceAggregateRecorder):
     ) -> Sequence[Notification]:
         """A page of the application's sequence."""
         select = self.context.select_notifications
-        return await self.repository.answer(select, start, limit, stop, topics, inclusive_of_start)
+        return await self.repository.call_async(select, start, limit, stop, topics, inclusive_of_start)
 
     async def max_notification_id(self) -> int | None:
         """The number of the newest event; None if there is none."""
-        return await self.repository.answer(self.context.max_notification_id)
+        return await self.repository.call_async(self.context.max_notification_id)
 
     def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> AsyncAllsourceSubscription:
         """Subscribe to the application's sequence after `gt`. Use it with `async with` and `async for`."""
@@ -90,11 +90,11 @@ class AsyncAllsourceTrackingRecorder(AsyncAllsourceRecorder):
 
     async def insert_tracking(self, tracking: Tracking) -> None:
         """Record a position. Raises `IntegrityError` unless it is past the stored one."""
-        await self.repository.answer(self.context.insert_tracking, tracking)
+        await self.repository.call_async(self.context.insert_tracking, tracking)
 
     async def max_tracking_id(self, application_name: str) -> int | None:
         """The position in this application's sequence; None if there is none."""
-        return await self.repository.answer(self.context.max_tracking_id, application_name)
+        return await self.repository.call_async(self.context.max_tracking_id, application_name)
 
     async def has_tracking_id(self, application_name: str, notification_id: int | None) -> bool:
         """Whether the position has reached this notification."""
@@ -117,4 +117,4 @@ class AsyncAllsourceProcessRecorder(AsyncAllsourceTrackingRecorder, AsyncAllsour
         self, stored_events: Sequence[StoredEvent], *, tracking: Tracking | None = None
     ) -> Sequence[int] | None:
         """Record the events and the tracking record atomically."""
-        return await self.repository.answer(self.context.insert_events, stored_events, tracking)
+        return await self.repository.call_async(self.context.insert_events, stored_events, tracking)

@@ -87,7 +87,7 @@ class CacheCheck:
 
     def _removals(self, aggregate: object) -> Removals | None:
         recorder = self._recorder
-        return recorder.repository.ask(recorder.context.sequences.removals, aggregate)
+        return recorder.repository.call(recorder.context.sequences.removals, aggregate)
 
 
 class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):

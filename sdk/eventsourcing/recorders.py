@@ -47,7 +47,7 @@ class AllsourceAggregateRecorder(AllsourceRecorder, AggregateRecorder):
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
         """Record the events atomically. Raises `IntegrityError` if a version exists."""
-        self.repository.ask(self.context.insert_events, stored_events)
+        self.repository.call(self.context.insert_events, stored_events)
         return None
 
     def select_events(
@@ -60,7 +60,7 @@ class AllsourceAggregateRecorder(AllsourceRecorder, AggregateRecorder):
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
         """Select an originator's events by version."""
-        return self.repository.ask(self.context.select_events, originator_id, Range(gt, lte, desc, limit))
+        return self.repository.call(self.context.select_events, originator_id, Range(gt, lte, desc, limit))
 
 
 class AllsourceSnapshotRecorder(AllsourceAggregateRecorder):
@@ -89,7 +89,7 @@ class AllsourceApplicationRecorder(AllsourceAggregateRecorder, ApplicationRecord
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
         """Record the events atomically and return their notification ids. Raises `IntegrityError` if a
         version exists."""
-        return self.repository.ask(self.context.insert_events, stored_events)
+        return self.repository.call(self.context.insert_events, stored_events)
 
     def select_notifications(
         self,
@@ -102,11 +102,11 @@ class AllsourceApplicationRecorder(AllsourceAggregateRecorder, ApplicationRecord
     ) -> Sequence[Notification]:
         """A page of the application's sequence."""
         select = self.context.select_notifications
-        return self.repository.ask(select, start, limit, stop, topics, inclusive_of_start)
+        return self.repository.call(select, start, limit, stop, topics, inclusive_of_start)
 
     def max_notification_id(self) -> int | None:
         """The number of the newest event; None if there is none."""
-        return self.repository.ask(self.context.max_notification_id)
+        return self.repository.call(self.context.max_notification_id)
 
     def subscribe(
         self, gt: int | None = None, topics: Sequence[str] = ()
@@ -120,11 +120,11 @@ class AllsourceTrackingRecorder(AllsourceRecorder, TrackingRecorder):
 
     def insert_tracking(self, tracking: Tracking) -> None:
         """Record a position. Raises `IntegrityError` unless it is past the stored one."""
-        self.repository.ask(self.context.insert_tracking, tracking)
+        self.repository.call(self.context.insert_tracking, tracking)
 
     def max_tracking_id(self, application_name: str) -> int | None:
         """The position in this application's sequence; None if there is none."""
-        return self.repository.ask(self.context.max_tracking_id, application_name)
+        return self.repository.call(self.context.max_tracking_id, application_name)
 
 
 class AllsourceProcessRecorder(AllsourceTrackingRecorder, AllsourceApplicationRecorder, ProcessRecorder):
@@ -132,4 +132,4 @@ class AllsourceProcessRecorder(AllsourceTrackingRecorder, AllsourceApplicationRe
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
         """Record the events and the tracking record (`tracking=`) atomically."""
-        return self.repository.ask(self.context.insert_events, stored_events, kwargs.get("tracking"))
+        return self.repository.call(self.context.insert_events, stored_events, kwargs.get("tracking"))

@@ -36,7 +36,7 @@ from allsource.storage.repository import EventStreamRepository, open_repository
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
 
-Question = Callable[Concatenate[EventStreamRepository, _P], Coroutine[Any, Any, _T]]
+Operation = Callable[Concatenate[EventStreamRepository, _P], Coroutine[Any, Any, _T]]
 """A call that is made in the repository's event loop."""
 
 
@@ -131,19 +131,19 @@ class Lease:
         shared.take(id(self))
         self._shared = shared
 
-    def ask(self, question: Question[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
+    def call(self, operation: Operation[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
         """Run a call in the repository's loop and return its result. Raises the library's errors."""
         with self._in_use() as shared:
             thread, repository = shared.opened or shared.open()
-            return thread.wait(question(repository, *given, **named))
+            return thread.wait(operation(repository, *given, **named))
 
-    async def answer(self, question: Question[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
+    async def call_async(self, operation: Operation[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
         """The same, for a coroutine of any event loop."""
         with self._in_use() as shared:
             opened = shared.opened
             if opened is None:
                 opened = await in_thread(shared.open)
-            return await opened.thread.answer(question(opened.repository, *given, **named))
+            return await opened.thread.wait_async(operation(opened.repository, *given, **named))
 
     @contextmanager
     def _in_use(self) -> Iterator[_Shared]:

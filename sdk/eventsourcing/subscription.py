@@ -130,7 +130,7 @@ class AllsourceSubscription(Subscription[ApplicationRecorder]):
 
     def __next__(self) -> Notification:
         if not self._tail.ready:
-            self._repository.ask(self._tail.fetch)
+            self._repository.call(self._tail.fetch)
         if self._tail.is_stopped:
             raise StopIteration
         return self._tail.ready.pop()
@@ -162,7 +162,7 @@ class AsyncAllsourceSubscription:
 
     async def __anext__(self) -> Notification:
         if not self._tail.ready:
-            await self._repository.answer(self._tail.fetch)
+            await self._repository.call_async(self._tail.fetch)
         if self._tail.is_stopped:
             raise StopAsyncIteration
         return self._tail.ready.pop()

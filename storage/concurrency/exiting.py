@@ -1,4 +1,4 @@
-"""Brings our daemon threads to rest before the interpreter finalizes.
+"""Pauses our daemon threads before the interpreter finalizes.
 
 Python terminates a daemon thread that asks for the GIL during finalization. If that thread is returning
 from RocksDB, the process aborts. So the threads must be outside RocksDB by then, but they must also serve
@@ -36,9 +36,9 @@ def paused_at_exit(pause: Pause) -> Iterator[None]:
         _pauses.discard(pause)
 
 
-def rest(resting: list[bool]) -> None:
+def pause_forever(paused: list[bool]) -> None:
     """Report that the calling thread has paused, and never return."""
-    resting.append(True)
+    paused.append(True)
     while True:
         unpatched(time, "sleep")(3600)
 

@@ -29,7 +29,7 @@ from math import inf
 from typing import Any, Generic, TypeVar
 
 from allsource.storage.concurrency import threads
-from allsource.storage.concurrency.exiting import paused_at_exit, rest
+from allsource.storage.concurrency.exiting import pause_forever, paused_at_exit
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, OutcomeUnknown, Unavailable
 
 CHECK_S = 1.0
@@ -186,7 +186,7 @@ class LoopThread:
             with suppress(Unavailable):
                 self.request(call)
 
-    async def answer(self, call: Coroutine[Any, Any, _T]) -> _T:
+    async def wait_async(self, call: Coroutine[Any, Any, _T]) -> _T:
         """Like `wait`, for a coroutine of another event loop. Cancelling it cancels the call."""
         loop, done = asyncio.get_running_loop(), asyncio.Event()
 
@@ -310,9 +310,9 @@ class LoopThread:
             self._finished(call)
 
     def _pause(self) -> Callable[[], object]:
-        resting: list[bool] = []
-        self._post(rest, resting)
-        return resting.__len__
+        paused: list[bool] = []
+        self._post(pause_forever, paused)
+        return paused.__len__
 
     # -- in the thread
 

@@ -153,7 +153,7 @@ class LogRepository(EventStreamRepository):
     ) -> None:
         storage, self._opened = self._opened, None
         self._is_entered = False
-        self._news.tell()  # subscriptions then find that the repository is closed
+        self._appends.notify()  # subscriptions then find that the repository is closed
         if storage is not None and self._process == os.getpid():  # a child must not close its parent's
             try:
                 try:

@@ -106,7 +106,7 @@ class EventStreamRepository(ABC):
 
     _compresses: ClassVar[bool] = True
     """Whether events are compressed. False where compression saves no disk space."""
-    _look_every_s: ClassVar[float] = 1.0
+    _poll_every_s: ClassVar[float] = 1.0
     """How often subscriptions poll for events that other processes have appended."""
     _may_lag = False
     """Whether it reads a copy that may lack acknowledged appends."""
@@ -121,7 +121,7 @@ class EventStreamRepository(ABC):
         """`clock_us` supplies event timestamps, in microseconds since 1970. A retried append is recognized
         for at least `deduplication_window_s` after its events were deleted."""
         self._limits = limits or Limits()
-        self._news = AppendNotifier()
+        self._appends = AppendNotifier()
         self._clock_us = clock_us
         self._scavenger = Scavenger(
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
@@ -355,7 +355,7 @@ class EventStreamRepository(ABC):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         appended = await self._append(partition, request, checked)
-        self._news.tell()
+        self._appends.notify()
         return appended
 
     @abstractmethod
@@ -705,7 +705,7 @@ class EventStreamRepository(ABC):
         tracks = Tracks(
             lambda: self.partition_count, self._read_track, self._newest, self._lineage, self._may_lag
         )
-        return RepositoryFeed(tracks, self._news, self._look_every_s)
+        return RepositoryFeed(tracks, self._appends, self._poll_every_s)
 
     async def _read_track(
         self, track: Track, first: int | None, most: int, backward: bool = False

@@ -21,7 +21,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from functools import partial
 
-from allsource.storage.concurrency.exiting import paused_at_exit, rest
+from allsource.storage.concurrency.exiting import pause_forever, paused_at_exit
 from allsource.storage.concurrency.threads import Thread, current_owner, start_thread
 
 QUIET_ITERATIONS = 3
@@ -135,9 +135,9 @@ class SyncThread:
 
     def _pause(self) -> Callable[[], object]:
         """Let no further sync begin, because the process exits."""
-        resting: list[bool] = []
-        self._sync = partial(rest, resting)
-        return lambda: resting or not self._began_us
+        paused: list[bool] = []
+        self._sync = partial(pause_forever, paused)
+        return lambda: paused or not self._began_us
 
     # -- in the thread
 

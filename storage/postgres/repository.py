@@ -111,7 +111,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
     """A repository in PostgreSQL that several processes can share. Use it in `async with`."""
 
     _compresses = False
-    _look_every_s = 0.25
+    _poll_every_s = 0.25
 
     def __init__(
         self,
@@ -226,7 +226,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             return count
 
         count = await self._transact(truncate)
-        self._news.tell()
+        self._appends.notify()
         return count
 
     # -- reading

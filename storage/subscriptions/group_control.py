@@ -220,11 +220,11 @@ class GroupControl:
 
     async def pause(self) -> None:
         """Make all members finish their events in progress and then wait until `resume`."""
-        await self._say(PAUSED)
+        await self._record(PAUSED)
 
     async def resume(self) -> None:
         """Let the members continue."""
-        await self._say(RESUMED)
+        await self._record(RESUMED)
 
     async def reset_filter(self) -> None:
         """Forget the stored filter and those that it was widened from. The widest filter among the members
@@ -238,7 +238,7 @@ class GroupControl:
                 )
                 return
 
-    async def _say(self, kind: str, expected: Expectation = "any") -> None:
+    async def _record(self, kind: str, expected: Expectation = "any") -> None:
         event = NewEvent.json(kind)
         await self._retry(lambda: self._store.append(stream_of_group(self.name), event, expected))
 
@@ -255,13 +255,13 @@ class GroupControl:
                 f"partition {partition} ends at position {newest}: later positions cannot be skipped"
             )
         await self._move(partition, position, only_forward=True)
-        await self._tell()
+        await self._notify_members()
 
-    async def _tell(self) -> None:
+    async def _notify_members(self) -> None:
         """Make the members check their claims, as any event in the group's stream does."""
         share = await self._beat(self.name)
         with suppress(WrongExpectedVersion):  # a concurrent pause or resume has notified them too
-            await self._say(PAUSED if share.paused else RESUMED, share.version)
+            await self._record(PAUSED if share.paused else RESUMED, share.version)
 
     async def _move(self, partition: int, position: int, *, only_forward: bool = False) -> None:
         """Set a partition's mark, retrying if a member moves it concurrently."""

@@ -1,6 +1,6 @@
 """The subscription feed of a repository: reads, woken by the appends of this process.
 
-Appends by other processes (PostgreSQL) send no notification, so the feed also polls every `look_every_s`.
+Appends by other processes (PostgreSQL) send no notification, so the feed also polls every `poll_every_s`.
 
 A repository's reads skip deleted events. The feed learns a track's newest number before it reads, so every
 number up to that one that the read omits belongs to a deleted event.
@@ -29,7 +29,7 @@ class AppendNotifier:
     def __init__(self) -> None:
         self._next = asyncio.Event()
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Wake all waiters."""
         self._next.set()
         self._next = asyncio.Event()
@@ -61,10 +61,10 @@ class RepositoryFeed:
     is_closed = False
     """Always false: a closed repository raises `StorageFault` itself."""
 
-    def __init__(self, tracks: Tracks, news: AppendNotifier, look_every_s: float) -> None:
+    def __init__(self, tracks: Tracks, appends: AppendNotifier, poll_every_s: float) -> None:
         self._tracks = tracks
-        self._news = news
-        self._look_every_s = look_every_s
+        self._appends = appends
+        self._poll_every_s = poll_every_s
 
     @property
     def partition_count(self) -> int:
@@ -76,7 +76,7 @@ class RepositoryFeed:
         loop = asyncio.get_running_loop()
         end = loop.time() + (WAIT_S if waits else 0.0)
         while (newest := await self.newest(track)) < first and loop.time() < end:
-            await self._news.wait(self._look_every_s)
+            await self._appends.wait(self._poll_every_s)
         if history != current_history(self._tracks.lineage(track)):
             raise HistoryChanged(f"{track} continues in another history")
         if newest + 1 < first and self._tracks.may_lag:

@@ -219,7 +219,7 @@ class Subscription:
                 self._lineages = {track: one for track, one in zip(tracks, found, strict=True) if one}
             firsts = await asyncio.gather(*[first_of(self._feed, track, self._start) for track in tracks])
             self._cursor = dict(zip(tracks, firsts, strict=True))
-        self.go_on()
+        self.resume()
         return self
 
     async def __aexit__(
@@ -234,18 +234,20 @@ class Subscription:
         self._changed.set()
         await self._stop()
 
-    async def rest(self) -> None:
-        """Stop fetching until `go_on`, and discard the buffered events."""
+    async def pause(self) -> None:
+        """Stop fetching until `resume`, and discard the buffered events."""
         await self._stop()
         self._ready.clear()
         self._at_end.clear()
         self._held = 0
         self._has_capacity.set()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Start fetching after the cursor."""
         if not self.is_closed:
             self._tasks = [asyncio.create_task(self._pull(track)) for track in self._cursor]
+
+    rest, go_on = pause, resume  # the released names
 
     async def _stop(self) -> None:
         for task in self._tasks:

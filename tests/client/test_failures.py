@@ -266,7 +266,7 @@ async def test_the_new_leaders_are_discovered_soon_after_a_loss(
     stream = next(f"s{n}" for n in range(100) if cluster.owner_of(partition_of(f"s{n}")) is cluster["n1"])
     dispatcher = ready._dispatcher
     assert dispatcher is not None
-    dispatcher._monitor._look_at += 1e9  # the lost connection, not this timer, must trigger the refresh
+    dispatcher._monitor._refresh_at += 1e9  # the lost connection, not this timer, must trigger the refresh
     await cluster["n1"].kill()
     cluster.own(lambda partition: "n3")
     started = asyncio.get_running_loop().time()

@@ -43,7 +43,7 @@ class FakeDispatcher:
         """How often the monitor asked to move calls away from silent nodes."""
         self.views: list[ClusterView] = []
 
-    def ask(self, connection: Any, request: Request, timeout_s: float) -> Call:
+    def call_node(self, connection: Any, request: Request, timeout_s: float) -> Call:
         call = call_of(request)
         self.asked.append((connection.node_id, call))
         return call
@@ -145,8 +145,8 @@ async def test_the_map_is_refreshed_sooner_while_it_is_incomplete(harness: Harne
 async def test_a_change_triggers_a_prompt_but_rate_limited_refresh(harness: Harness) -> None:
     harness.asks(100.0)
     await harness.answer()
-    harness.watch.look_soon()
-    harness.watch.look_soon()
+    harness.watch.refresh_soon()
+    harness.watch.refresh_soon()
     assert harness.asks(100.01) == 0
     assert harness.asks(100.06) == 1
     await harness.answer()
@@ -210,6 +210,6 @@ async def test_a_node_that_stays_silent_is_disconnected(harness: Harness) -> Non
 
 
 async def test_the_first_node_is_queried_immediately_and_only_once(harness: Harness) -> None:
-    harness.watch.look_now()
-    harness.watch.look_now()
+    harness.watch.refresh_now()
+    harness.watch.refresh_now()
     assert len(harness.dispatcher.asked) == 1

@@ -39,7 +39,7 @@ class Bank:
         )
 
     def remove(self, operation, *arguments):
-        self._factory.repository.ask(lambda events: getattr(events, operation)(A, *arguments))
+        self._factory.repository.call(lambda events: getattr(events, operation)(A, *arguments))
 
     def load(self):
         return self.repository.get("a", **{"projector" if HAS_METADATA else "projector_func": States.fold})

@@ -33,12 +33,12 @@ def address(tmp_path: Path) -> str:
 
 def test_all_leases_of_an_address_share_one_repository(address: str) -> None:
     one, other = Lease(address), Lease(address)
-    assert (one.ask(append), other.ask(append)) == (1, 2)
+    assert (one.call(append), other.call(append)) == (1, 2)
     one.close()
     one.close()
-    assert other.ask(append) == 3
+    assert other.call(append) == 3
     with pytest.raises(OperationalError, match="closed"):
-        one.ask(append)
+        one.call(append)
     other.close()
 
 
@@ -46,14 +46,14 @@ def test_all_leases_of_an_address_share_one_repository(address: str) -> None:
 def test_the_repository_closes_with_the_last_lease_and_can_reopen(address: str, place: str) -> None:
     address = address if place == "rocksdb" else "memory://"
     first = Lease(address)
-    assert first.ask(append) == 1
+    assert first.call(append) == 1
     first.close()
     second = Lease(address)
-    assert second.ask(append) == (2 if place == "rocksdb" else 1)
+    assert second.call(append) == (2 if place == "rocksdb" else 1)
     del second
     gc.collect()
     third = Lease(address)
-    assert third.ask(append) == (3 if place == "rocksdb" else 1)
+    assert third.call(append) == (3 if place == "rocksdb" else 1)
     third.close()
 
 
@@ -62,11 +62,11 @@ def test_a_failed_open_raises_on_every_attempt(tmp_path: Path) -> None:
     lease = Lease(f"rocksdb://{tmp_path}/file")
     for _ in range(2):
         with pytest.raises(OperationalError):
-            lease.ask(append)
+            lease.call(append)
     lease.close()
     nowhere = Lease("nowhere://")
     with pytest.raises(ProgrammingError, match="unknown repository scheme"):
-        nowhere.ask(append)
+        nowhere.call(append)
     nowhere.close()
 
 
@@ -82,8 +82,8 @@ def test_ctrl_c_right_after_opening_closes_the_repository(
     with monkeypatch.context() as patched:
         patched.setattr(LoopThread, "wait", interrupted)
         with pytest.raises(KeyboardInterrupt):
-            lease.ask(append)
-    assert lease.ask(append) == 1
+            lease.call(append)
+    assert lease.call(append) == 1
 
 
 def test_a_lease_can_be_released_in_the_thread_that_serves_it(address: str) -> None:
@@ -94,18 +94,18 @@ def test_a_lease_can_be_released_in_the_thread_that_serves_it(address: str) -> N
         last.close()
 
     with suppress(OperationalError):  # the result or the close, whichever comes first
-        last.ask(drop)
+        last.call(drop)
     with pytest.raises(OperationalError, match="closed"):
-        last.ask(append)
+        last.call(append)
     again = Lease(address)
-    assert again.ask(append) == 1, "or it was not closed, and the directory is in use"
+    assert again.call(append) == 1, "or it was not closed, and the directory is in use"
     again.close()
 
 
 def test_concurrent_threads_open_the_repository_once(address: str) -> None:
     leases = [Lease(address) for _ in range(8)]
     found: list[int] = []
-    threads = [threading.Thread(target=lambda one=one: found.append(one.ask(append))) for one in leases]
+    threads = [threading.Thread(target=lambda one=one: found.append(one.call(append))) for one in leases]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -176,10 +176,10 @@ async def _send_all(
             return
         if not await _send_events(transport, events, track, span, context):
             del span  # free the memory: the client may grant nothing for hours
-            await events.rest()
+            await events.pause()
             feed.forget()
             await transport.granted()
-            events.go_on()
+            events.resume()
             continue
         feed.sent(track, span.first)
         events.passed(track, span.next)

@@ -33,7 +33,7 @@ CAREFUL_EVENTS = 100
 ALONE_S = 30.0
 """For this long after the claim, these events also run alone in the process. That bounds the cost of a kill
 from outside. Later ones are only recorded, so that the next member runs the right one alone."""
-LOOK_S = 0.05
+POLL_S = 0.05
 """How often an event with a counted crash checks whether the other suspects are done."""
 
 _log = logging.getLogger("allsource.consumer")
@@ -165,7 +165,7 @@ class Attempts:
         is_first = event.position == self._claim.suspect
         crashes = self._claim.crashes if is_first else 0
         while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
-            await pause(LOOK_S, self._given_up)
+            await pause(POLL_S, self._given_up)
         if crashes >= self._options.retry.attempts:
             self.end_care()
             if self._options.poison == "stop":  # the next run calls the handler again

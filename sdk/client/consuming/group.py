@@ -50,7 +50,7 @@ class ConsumerGroup(GroupControl):
                 "rows in allsource_marks in one transaction. To move on, skip events or reset to the end"
             )
         await asyncio.gather(*[self._reset(one, start, only_forward=has_table) for one in chosen])
-        await self._tell()
+        await self._notify_members()
 
     async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
         first = await first_of(self._access.feed, Track("partition", partition), start)
@@ -66,7 +66,7 @@ class ConsumerGroup(GroupControl):
         """Delete the group's positions and parked events. Present and future members start as in a new
         group, except that positions in a table stay until you delete them there."""
         await asyncio.gather(*[self._forget(partition) for partition in self._partitions])
-        await self._say(DELETED)
+        await self._record(DELETED)
 
     async def _forget(self, partition: int) -> None:
         name, links, generation = mark_of_group(self.name), self._links(partition), 0

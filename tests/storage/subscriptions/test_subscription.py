@@ -187,9 +187,9 @@ async def test_a_subscription_reads_before_it_long_polls_even_after_a_pause() ->
         for _ in range(2):
             await events.next_span()
             assert events.is_caught_up
-            await events.rest()
+            await events.pause()
             assert not events.is_caught_up
-            events.go_on()
+            events.resume()
 
 
 async def test_a_permanent_error_is_raised() -> None:
@@ -287,11 +287,11 @@ async def test_events_discarded_during_a_pause_are_fetched_again() -> None:
     log.append(1, 30)
     async with Subscription(log, Selection()) as events:
         found = await take(events, 15)
-        await events.rest()
+        await events.pause()
         asked = len(log.asked)
         log.append(0, 10)
         assert len(log.asked) == asked, "it rests"
-        events.go_on()
+        events.resume()
         found += await take(events, 55)
     assert sorted(found) == positions(1, 40) + positions(1, 30, partition=1)
 
