@@ -42,8 +42,8 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     """Remove deleted and erased data from the nodes' files.
 
     Nodes also do this in the background. This command makes them do all of it now: apply the retention
-    policies, rewrite their logs, prune old moves of marks, and purge their files. This ends the option to
-    roll back to release 0.2, even if nothing was deleted.
+    policies, rewrite their logs, prune old moves of marks, and purge their files. The first scavenge raises
+    the log format, even if nothing was deleted, which can prevent the rollback of an upgrade.
 
     With --wait, the exit status is 0 only if no file of any node holds what was deleted before the call.
     Otherwise it is 1, and the report names the nodes and checkpoints that may still hold it. Backups,
