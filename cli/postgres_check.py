@@ -9,7 +9,8 @@ from allsource.config.backends import BACKENDS, Traits
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_posix, require_rocksdb
-from allsource.storage.postgres.driver import driver, node_target
+from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.target import node_target
 
 
 def require_platform(traits: Traits) -> None:

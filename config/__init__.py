@@ -8,14 +8,13 @@
 * `listening`: where a node listens, and which node belongs to a machine.
 * `rules`: constraints between settings.
 * `text_file`: reads a small text file in any common encoding, up to a size limit.
-* `placeholders`, `padded_secrets`: recognize an unexpanded `${NAME}`, and white space around a secret.
+* `placeholders`: recognizes an unexpanded `${NAME}`.
 * `document`: a YAML parser that keeps line numbers. `yaml_loader`: its handling of tabs.
 * `fields`: the schema as a list.
 * `load`: builds `Settings` from the file, the environment and overrides, or raises `ConfigFault`.
 * `describe`: prints the effective settings as YAML.
 * `durability`: describes what an acknowledgement guarantees.
 * `network_exposure`, `file_permissions`: warnings about unprotected ports and readable secrets.
-* `client_secret`: derives the client secret from the cluster secret.
 * `admin_key`: signs and verifies administrative HTTP requests.
 * `version`, `compat`: the version, and the old names and forms of the releases. Every package may use them.
 * `upgraded`: what stays valid in the config file of a cluster that release 0.1 created.

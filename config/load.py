@@ -24,7 +24,6 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from allsource.config.client_secret import derived_client_secret
 from allsource.config.document import (
     FAULTS_MAX,
     ConfigFault,
@@ -38,7 +37,6 @@ from allsource.config.document import (
     read_text,
 )
 from allsource.config.fields import NODES, SECTIONS, SettingField, all_settings, fields_of, keys_of
-from allsource.config.padded_secrets import Padding, without_padding
 from allsource.config.placeholders import exists_literally, resembles_variable, variable_in
 from allsource.config.rules import contradictions, with_frame_headroom
 from allsource.config.schema import (
@@ -48,6 +46,7 @@ from allsource.config.schema import (
     Settings,
     default_cluster_id,
     default_replication_factor,
+    derived_client_secret,
 )
 from allsource.config.text_file import (
     NotText,
@@ -427,3 +426,60 @@ def _unknown(name: str, cls: type) -> str:
 def _did_you_mean(name: str, known: Mapping[str, str] | list[str]) -> str:
     close = get_close_matches(name, list(known), n=1)
     return f"; did you mean {close[0]}?" if close else ""
+
+
+# -- padded secrets
+#
+# Secrets with a byte order mark or white space at their ends, which an editor or `echo` adds unnoticed.
+#
+# The padding is not part of the secret, so every copy of a secret gives the same keys. Releases 0.1 and 0.2
+# counted it, and their nodes and clients may still be running. The padded text therefore becomes the
+# previous secret, which nodes accept and dial with as in a rotation.
+
+_SECRET_LENGTH_MIN = 8
+_TO_KEEP = 'to keep the padding, write {literal: "..."}'
+
+
+class Padding(NamedTuple):
+    """What is known about one padded secret."""
+
+    secret: str
+    """The secret without the padding."""
+    cause: str
+    """A clause such as "the file key.txt ends with white space"."""
+
+
+def without_padding(settings: Settings, paddings: Mapping[str, Padding]) -> Settings:
+    """The settings with trimmed secrets, and a warning for each. `paddings` is by the setting's key."""
+    if not paddings:
+        return settings
+    reason = ""
+    if settings.previous_secret or settings.previous_client_secret:
+        reason = "a previous secret is set"  # there is no place for a third one
+    elif any(len(padding.secret) < _SECRET_LENGTH_MIN for padding in paddings.values()):
+        reason = "a secret is too short without it"
+    if reason:
+        advice = (
+            f"which counts as part of the secret because {reason}. Removing it changes the secret, so "
+            f"that needs a rotation; {_TO_KEEP}"
+        )
+    else:
+        advice = (
+            "which is not part of the secret. Release 0.2 counted it, so nodes accept both forms. "
+            "Remove it when all nodes are upgraded and all clients have the output of `allsource config "
+            f"client-secret`; {_TO_KEEP}"
+        )
+        settings = _rotated(settings, paddings)
+    warnings = (f"{key}: {padding.cause}, {advice}" for key, padding in paddings.items())
+    return replace(settings, warnings=(*settings.warnings, *warnings))
+
+
+def _rotated(settings: Settings, paddings: Mapping[str, Padding]) -> Settings:
+    client_secret = paddings["client_secret"].secret if "client_secret" in paddings else ""
+    if "secret" in paddings:
+        settings = replace(settings, secret=paddings["secret"].secret, previous_secret=settings.secret)
+        if "client_secret" in settings.left_out:
+            client_secret = derived_client_secret(settings.secret)
+    if not client_secret:
+        return settings
+    return replace(settings, client_secret=client_secret, previous_client_secret=settings.client_secret)

@@ -13,6 +13,7 @@ its kind and then applies `rules.contradictions`.
 
 from __future__ import annotations
 
+import hmac
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, NamedTuple
@@ -442,3 +443,12 @@ def default_replication_factor(nodes: int) -> int:
     cluster an even factor needs a larger quorum than the odd factor below it and survives no more failures.
     """
     return min(3, nodes)
+
+
+def derived_client_secret(secret: str) -> str:
+    """The client secret of a config file that sets none.
+
+    The derivation is one-way, so the client secret does not let its holder act as a node. It is HKDF-Expand
+    (RFC 5869) to one block, in hexadecimal so that it fits in YAML and in an environment variable.
+    """
+    return hmac.digest(secret.encode(), b"allsource client secret\x01", "sha256").hex()

@@ -124,8 +124,8 @@ def _open_rocksdb(wanted: StorageOptions) -> Storage:
 
 
 def _open_postgres(wanted: StorageOptions) -> Storage:
-    from allsource.storage.postgres.driver import node_target
     from allsource.storage.postgres.storage import PostgresStorage
+    from allsource.storage.postgres.target import node_target
 
     if not wanted.dsn:
         raise StorageFault("the postgres backend needs a connection string; set storage.dsn")

@@ -24,7 +24,8 @@ from allsource.config.fields import keys_of
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import AllsourceError
-from allsource.storage.postgres.driver import Target, connect, node_target, quoted, with_schema
+from allsource.storage.postgres.driver import connect, quoted
+from allsource.storage.postgres.target import Target, node_target, with_schema
 
 _DSN_VARIABLE = "ALLSOURCE__STORAGE__DSN"
 _BACKEND_VARIABLE = "ALLSOURCE__STORAGE__BACKEND"

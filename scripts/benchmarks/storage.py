@@ -34,7 +34,8 @@ from allsource.storage.model.entry import EVENTS, Append, Entry, NewAppend, Part
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.open import open_storage
-from allsource.storage.postgres.driver import quoted, with_schema
+from allsource.storage.postgres.driver import quoted
+from allsource.storage.postgres.target import with_schema
 from allsource.storage.repository import open_repository
 
 BATCH = 100

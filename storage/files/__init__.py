@@ -1,13 +1,12 @@
 """files: data directories and durable files, independent of the database inside them.
 
 Modules
-    directory    claims and locks a data directory
+    directory    claims and locks a data directory, and marks it during a restore
     format       the FORMAT file, which identifies the directory's owner
     synced       the SYNCED file, which records how far the database is durable
     durable      fsync, and durable writes of small files
     checkpoint   creates, lists and removes checkpoint directories atomically
     cut          the CUT file, which records where a restore ends each log
-    restoring    keeps a directory from being used until its restore is complete
     sync_thread  the thread that runs syncs, for a node or an embedded store
     disk_full    recognizes the errors that mean a full disk
     descriptors  how many files the database may keep open

@@ -10,14 +10,12 @@ Shared modules
     tables         writes the query tables `events`, `event_streams` and `marks`
     deleting       applies deletions to the query tables
     purging        removes deleted data from the files of `events`
-    jsonb          decides which JSON texts are also stored as JSONB
     lookups        conditions whose cost does not depend on the planner's statistics
 
 Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share
     appending      one append as one transaction
     scavenging     applies retention, forgets the ids of deleted events, and purges
-    retention      finds the events that exceed the retention policies
     pool           the connection pool
 
 Modules of a node's storage
@@ -28,7 +26,6 @@ Modules of a node's storage
     log_indexes    the SQL statements for its indexes
     session        reads, syncs and background tasks
     writer         the writing connection: the schema lock, and reconnecting
-    bridge         a private event loop for asyncpg
     projection     copies committed entries to the query tables
     log_copy       replaces the table `log` with a copy, to purge its files
     erasing        deletes the rows of dropped partitions
@@ -50,7 +47,7 @@ An example to paste into ``python -m asyncio``. It appends an event and queries 
     await connection.close()
 
 Constraints
-    The methods that a node calls (`storage`) are synchronous; `bridge` confines asyncpg's event loop.
+    The methods that a node calls (`storage`) are synchronous; `session` confines asyncpg's event loop.
     asyncpg is imported only when PostgreSQL is used.
 
 Trade-offs

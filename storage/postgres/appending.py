@@ -39,7 +39,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETIONS, tag_of
 from allsource.storage.postgres import deleting
-from allsource.storage.postgres.driver import driver
+from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"

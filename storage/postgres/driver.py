@@ -18,16 +18,8 @@ from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 from allsource.storage.model.errors import AllsourceError, StorageFault, Unavailable
-from allsource.storage.postgres.failures import all_errors as all_errors
-from allsource.storage.postgres.failures import connection_errors as connection_errors
-from allsource.storage.postgres.failures import driver as driver
-from allsource.storage.postgres.failures import explain as explain
-from allsource.storage.postgres.target import SCHEMA as SCHEMA
-from allsource.storage.postgres.target import Server
-from allsource.storage.postgres.target import Target as Target
-from allsource.storage.postgres.target import node_target as node_target
-from allsource.storage.postgres.target import parse_target as parse_target
-from allsource.storage.postgres.target import with_schema as with_schema
+from allsource.storage.postgres.failures import connection_errors, driver, explain
+from allsource.storage.postgres.target import Server, Target
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from allsource.storage.postgres.driver import all_errors
+from allsource.storage.postgres.failures import all_errors
 
 STRIDE = 2048
 """More than the maximum partition count. A partition's first log id is its number; each drop adds this."""
@@ -50,7 +50,7 @@ async def read_log_ids(connection: Any, partitions: int) -> dict[int, int]:
 
 
 class Erasing:
-    """Deletes dropped logs. It runs on the private loop (`bridge`)."""
+    """Deletes dropped logs. It runs on the session's event loop."""
 
     def __init__(self, connect: Callable[[], Awaitable[Any]]) -> None:
         self._connect = connect

@@ -74,14 +74,6 @@ class KeyFilter:
             self._since.append(newest)
         newest.add(hash((partition, key)))
 
-    def add_tag(self, partition: int, tag: str) -> None:
-        """The first event under this tag was appended."""
-        self.add(partition, tag_key(tag))
-
-    def may_hold_tag(self, partition: int, tag: str) -> bool:
-        """As `may_hold`."""
-        return self.may_hold(partition, tag_key(tag))
-
     def may_hold(self, partition: int, key: str | bytes) -> bool:
         """False means that the key is definitely absent."""
         stored = self._stored

@@ -73,7 +73,7 @@ _EXCHANGE = """
 
 
 class LogCopy:
-    """It runs on the private loop (`bridge`)."""
+    """It runs on the session's event loop."""
 
     def __init__(self, log_ids: Mapping[int, int]) -> None:
         """`log_ids` holds the current log id of each partition (`erasing`)."""

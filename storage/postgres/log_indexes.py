@@ -53,10 +53,12 @@ class _Slices:
         self.backward = f"SELECT {columns} {every} <= $4 ORDER BY {number} DESC LIMIT $5"
 
 
-_STREAM_SLICES = _Slices(
-    "first_version, event_count, log_index, part, timestamp_us", "stream_id", "first_version"
-)
-_TAG_SLICES = _Slices("first_tag_number, event_count, log_index, part", "tag", "first_tag_number")
+_SLICES = {
+    SLICES: _Slices(
+        "first_version, event_count, log_index, part, timestamp_us", "stream_id", "first_version"
+    ),
+    TAG_SLICES: _Slices("first_tag_number, event_count, log_index, part", "tag", "first_tag_number"),
+}
 # Jumps through the index from one name to the next, however many slices each stream has.
 _STREAMS = f"""
     WITH RECURSIVE names AS (
@@ -118,37 +120,18 @@ async def head(connection: Any, log_id: int, stream: str, bound: int) -> StreamH
 
 
 async def slices(
-    connection: Any, log_id: int, stream: str, version: int, bound: int, *, forward: bool, most: int
-) -> list[StreamSlice]:
-    """As `Storage.slices`."""
-    rows = await _slices(connection, _STREAM_SLICES, log_id, stream, version, bound, forward, most)
-    return [StreamSlice(*row) for row in rows]
-
-
-async def tag_slices(
-    connection: Any, log_id: int, tag: str, number: int, bound: int, *, forward: bool, most: int
-) -> list[TagSlice]:
-    """As `Storage.tag_slices`."""
-    rows = await _slices(connection, _TAG_SLICES, log_id, tag, number, bound, forward, most)
-    return [TagSlice(*row) for row in rows]
-
-
-async def _slices(
-    connection: Any,
-    statements: _Slices,
-    log_id: int,
-    key: str,
-    start: int,
-    bound: int,
-    forward: bool,
-    most: int,
+    connection: Any, log_id: int, index: Index, name: str, start: int, bound: int, forward: bool, limit: int
 ) -> list[Any]:
+    """As `Storage.slices` or `Storage.tag_slices`, depending on `index`."""
+    statements, kind = _SLICES[index], StreamSlice if index is SLICES else TagSlice
     if not forward:
-        found: list[Any] = await connection.fetch(statements.backward, log_id, key, bound, start, most)
-        return found
+        return [
+            kind(*row)
+            for row in await connection.fetch(statements.backward, log_id, name, bound, start, limit)
+        ]
     # One more than asked for, because the first slice may end before the start.
-    rows = await connection.fetch(statements.forward, log_id, key, bound, start, most + 1)
-    return [row for row in rows if row[0] + row[1] > start][:most]
+    rows = await connection.fetch(statements.forward, log_id, name, bound, start, limit + 1)
+    return [kind(*row) for row in rows if row[0] + row[1] > start][:limit]
 
 
 async def streams(

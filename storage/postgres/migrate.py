@@ -28,8 +28,10 @@ from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1
 from allsource.storage.postgres.deleting import HAS_TYPES
-from allsource.storage.postgres.driver import Target, driver, quoted
+from allsource.storage.postgres.driver import quoted
+from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.log_tables import RAISE_FORMAT
+from allsource.storage.postgres.target import Target
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14

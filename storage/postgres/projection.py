@@ -29,9 +29,10 @@ from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, Overloaded
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.postgres import deleting, log_tables, purging
-from allsource.storage.postgres.driver import Target, all_errors, driver
+from allsource.storage.postgres.failures import all_errors, driver
 from allsource.storage.postgres.migrate import update_views
 from allsource.storage.postgres.tables import Recording
+from allsource.storage.postgres.target import Target
 
 EVENTS_MAX = 1000
 """The approximate number of events per transaction."""
@@ -69,7 +70,7 @@ _log = logging.getLogger("allsource.storage")
 
 
 class Projection:
-    """The copying task. It runs on the private loop (`bridge`); any thread can read `lag` and
+    """The copying task. It runs on the session's event loop; any thread can read `lag` and
     `failures`."""
 
     def __init__(

@@ -17,7 +17,9 @@ from contextlib import suppress
 from typing import Any
 
 from allsource.storage.model.errors import Overloaded, StorageFault
-from allsource.storage.postgres.driver import Target, driver, quoted
+from allsource.storage.postgres.driver import quoted
+from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.target import Target
 
 PATIENCE_S = 15.0
 """How long a purge waits for other transactions."""

@@ -6,21 +6,27 @@ process has made it. Background runs also take turns, so that their cost does no
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import heapq
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from allsource.storage.embedded import scavenging
 from allsource.storage.embedded.scavenging import Run, ScavengeResult
+from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.partition import DELETIONS, POLICY_STREAM
-from allsource.storage.model.retention import Policies
+from allsource.storage.model.retention import Policies, RetentionPolicy, policy_for
+from allsource.storage.model.retention_plan import is_age_due, is_excess_due
+from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting, purging
-from allsource.storage.postgres.driver import Target, dial, session_settings, watched
+from allsource.storage.postgres.deleting import STREAM_STATES, state_in
+from allsource.storage.postgres.driver import dial, session_settings, watched
 from allsource.storage.postgres.failures import connection_errors, explain
-from allsource.storage.postgres.lookups import prefix_end
+from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.pool import Pool
-from allsource.storage.postgres.retention import Overtaken, Planner, Stream
+from allsource.storage.postgres.target import Target
 
 TRUNCATED_AT_ONCE = 20_000
 """The most events that retention deletes in one transaction, which holds the partition's lock."""
@@ -47,7 +53,7 @@ _RECORDS = """
 """
 """How many deletion records were ever stored, and how many of them are purged."""
 _PURGED = "INSERT INTO meta VALUES ('purged', $1) ON CONFLICT (name) DO UPDATE SET value = excluded.value"
-_SIZE = "SELECT pg_total_relation_size('events')"
+_TABLE_SIZE = "SELECT pg_total_relation_size('events')"
 
 
 class Scavenging:
@@ -86,10 +92,10 @@ class Scavenging:
             await run.pause()
         if not run.is_thorough or records == int(purged or 0):
             return ScavengeResult(expired, 0)
-        ((before,),) = await self._pool.fetch(_SIZE)
+        ((before,),) = await self._pool.fetch(_TABLE_SIZE)
         await self._purge()
         await self._pool.fetch(_PURGED, b"%d" % records)
-        ((after,),) = await self._pool.fetch(_SIZE)
+        ((after,),) = await self._pool.fetch(_TABLE_SIZE)
         return ScavengeResult(expired, max(0, before - after))
 
     async def _expire(self, run: Run) -> int:
@@ -126,3 +132,158 @@ class Scavenging:
             await watched(target, connection, purge(connection))
         finally:
             connection.terminate()
+
+
+# -- the events that exceed the retention policies
+#
+# `model.retention_plan` does this for a log. Here a round pages through the streams under each prefix, and
+# asks `events` for times and sizes. It writes nothing, and its memory is only a cache of sizes.
+
+STREAMS_AT_ONCE = 256
+EVENTS_AT_ONCE = 10_000
+_SIZE = """CASE WHEN octet_length(data) + octet_length(metadata_bytes) + encoding > 0
+    THEN octet_length(data) + octet_length(metadata_bytes) + octet_length(event_type) + 26 ELSE 0 END"""
+"""About what the event takes in a chunk before compression. An erased event does not count."""
+_STREAMS = f"""
+    SELECT stream_id, partition_id, current_version, state, updated_at, oldest.*
+    FROM {STREAM_STATES} LEFT JOIN LATERAL (
+        SELECT timestamp, position FROM events WHERE stream_id = s.stream_id
+          AND version >= coalesce((convert_from(state, 'UTF8')::jsonb ->> 'first_version')::bigint, 1)
+        ORDER BY version LIMIT 1) AS oldest ON true
+    WHERE stream_id > $1 AND stream_id >= $2 AND stream_id <= $3 ORDER BY stream_id LIMIT $4
+"""
+_LAST_EXPIRED = f"SELECT {last_until('stream_id = $1', 'version', '<= $2')}"
+_SIZES = f"""
+    SELECT w.stream, (
+        SELECT coalesce(sum(size), 0)::bigint FROM (
+            SELECT {_SIZE} AS size FROM events
+            WHERE stream_id = w.stream AND version BETWEEN w.low AND w.high ORDER BY version) AS found)
+    FROM unnest($1::text[], $2::bigint[], $3::bigint[]) AS w (stream, low, high)
+"""
+_OLDEST = f"""
+    SELECT version, timestamp, position, {_SIZE} FROM events
+    WHERE stream_id = $1 AND version BETWEEN $2 AND $3 ORDER BY version LIMIT $4
+"""
+
+
+class Stream(NamedTuple):
+    """A stream that has events. The last two fields belong to its oldest event."""
+
+    name: str
+    partition: int
+    version: int
+    state: DeletionState
+    updated_us: int
+    oldest_us: int
+    position: int
+
+
+class Planner:
+    """Plans the rounds of one repository."""
+
+    def __init__(self, fetch: Callable[..., Awaitable[list[Any]]]) -> None:
+        self._fetch = fetch
+        self._sizes: dict[str, dict[str, tuple[DeletionState, int, int]]] = {}
+        """By prefix and stream: the state and version at which the stream was measured, and its size."""
+
+    async def expired(self, run: Run) -> AsyncIterator[tuple[Stream, int]]:
+        """Yield each stream to truncate, with the first version that stays."""
+        self._sizes = {one.prefix: self._sizes.get(one.prefix, {}) for one in run.policies if one.size}
+        for policy in run.policies:
+            if policy.age_us or policy.max_count:
+                async for stream in self._streams(policy, run):
+                    if (before := await self._first_to_keep(stream, policy, run)) is not None:
+                        yield stream, before
+            if policy.size:
+                streams = [stream async for stream in self._streams(policy, run)]
+                for cut in await self._cuts(streams, policy, run):
+                    yield cut
+
+    async def _streams(self, policy: RetentionPolicy, run: Run) -> AsyncIterator[Stream]:
+        prefix, after = policy.prefix, ""
+        while rows := await self._fetch(_STREAMS, after, prefix, prefix_end(prefix), STREAMS_AT_ONCE):
+            after = rows[-1][0]
+            for name, partition, version, state, updated, oldest, position in rows:
+                if oldest is not None and policy_for(run.policies, name) is policy:
+                    times = as_microseconds(updated), as_microseconds(oldest)
+                    yield Stream(name, partition, version, state_in(state), *times, position)
+            await run.pause()
+
+    async def _first_to_keep(self, stream: Stream, policy: RetentionPolicy, run: Run) -> int | None:
+        first = before = stream.state.first_version
+        count, times, is_due = stream.version - first + 1, (stream.oldest_us, stream.updated_us), False
+        if policy.max_count and count > policy.max_count:
+            before = stream.version + 1 - policy.max_count
+            is_due = run.is_thorough or is_excess_due(count, policy.max_count, *times, run.now_us)
+        if policy.age_us and stream.oldest_us <= run.now_us - policy.age_us:
+            is_due |= run.is_thorough or is_age_due(policy.age_us, *times, run.now_us)
+            if is_due:
+                rows = await self._fetch(
+                    _LAST_EXPIRED, stream.name, as_datetime(run.now_us - policy.age_us)
+                )
+                before = max(before, rows[0][0] + 1)
+        return before if is_due and before > first else None
+
+    async def _cuts(
+        self, streams: list[Stream], policy: RetentionPolicy, run: Run
+    ) -> list[tuple[Stream, int]]:
+        """The truncations that leave the newest events that fit into `max_bytes`."""
+        total = await self._measure(streams, policy.prefix, run)
+        if total <= policy.size:
+            return []
+        times = min(one.oldest_us for one in streams), max(one.updated_us for one in streams)
+        if not (run.is_thorough or is_excess_due(total, policy.size, *times, run.now_us)):
+            return []
+        # Merge the streams by the time of their next event.
+        waiting = [(one.oldest_us, one.partition, one.position, at) for at, one in enumerate(streams)]
+        heapq.heapify(waiting)
+        pages: dict[int, deque[Any]] = {}
+        befores: dict[int, int] = {}
+        while waiting and total > policy.size:
+            *_, at = heapq.heappop(waiting)
+            stream = streams[at]
+            if not (
+                page := pages.pop(at, None) or await self._page(stream, stream.state.first_version, run)
+            ):
+                continue
+            version, _, _, size = page.popleft()
+            befores[at], total = version + 1, total - size
+            if page := page or await self._page(stream, version + 1, run):
+                pages[at] = page
+                heapq.heappush(waiting, (as_microseconds(page[0][1]), stream.partition, page[0][2], at))
+        return [(streams[at], before) for at, before in befores.items()]
+
+    async def _page(self, stream: Stream, first: int, run: Run) -> deque[Any]:
+        if first > stream.version:
+            return deque()
+        await run.pause()
+        most = min(16 + first - stream.state.first_version, EVENTS_AT_ONCE)
+        rows = await self._fetch(_OLDEST, stream.name, first, stream.version, most)
+        if not rows or rows[0][0] != first:  # the measured total is too high now
+            raise Overtaken
+        return deque(rows)
+
+    async def _measure(self, streams: list[Stream], prefix: str, run: Run) -> int:
+        """The size of the streams. Only new events are read, unless a stream had a deletion."""
+        known, sizes = self._sizes[prefix], {}
+        ranges: list[tuple[str, int, int]] = []
+        for name, _, version, state, *_ in streams:
+            measured_state, measured, sizes[name] = known.get(name, (None, 0, 0))
+            if measured_state != state:
+                measured, sizes[name] = state.first_version - 1, 0
+            for low in range(measured + 1, version + 1, EVENTS_AT_ONCE):
+                ranges.append((name, low, min(version, low + EVENTS_AT_ONCE - 1)))
+        while ranges:
+            some, count = [], 0
+            while ranges and count < EVENTS_AT_ONCE:
+                some.append(ranges.pop())
+                count += some[-1][2] - some[-1][1] + 1
+            for name, size in await self._fetch(_SIZES, *zip(*some, strict=True)):
+                sizes[name] += size
+            await run.pause()
+        self._sizes[prefix] = {one.name: (one.state, one.version, sizes[one.name]) for one in streams}
+        return sum(sizes.values())
+
+
+class Overtaken(Exception):
+    """Another process has truncated a stream since it was measured. Start the round again."""

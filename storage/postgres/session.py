@@ -4,6 +4,11 @@ Only one process can write: the writing connection holds the schema's lock (`wri
 connection is checked against the writer's state when it opens, and closed when the writer's connection is
 lost, so none of them uses a server that lacks this process's writes.
 
+`Storage` is called from an event loop that must not be re-entered, and from a sync thread, but an asyncpg
+connection belongs to one loop. The connections therefore use a private loop in its own thread, and a caller
+blocks. Each query costs two thread switches and a round trip, so frequent lookups are served from memory
+(`overlay`, `key_filter`).
+
 A sync waits for a lost server, because it runs in its own thread. A read blocks the node's event loop, so
 it waits only for the first seconds of an outage.
 
@@ -20,12 +25,12 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.partition import DELETION_MARKS
 from allsource.storage.postgres import purging
-from allsource.storage.postgres.bridge import Bridge
 from allsource.storage.postgres.driver import connect, watched
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
 from allsource.storage.postgres.failures import (
@@ -37,8 +42,7 @@ from allsource.storage.postgres.failures import (
 )
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
 from allsource.storage.postgres.log_copy import LogCopy
-from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S as LOCK_TIMEOUT_S
-from allsource.storage.postgres.migrate import SchemaOwner
+from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S, SchemaOwner
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
 from allsource.storage.postgres.target import Target
@@ -99,7 +103,8 @@ class Session:
         """Why the reading connection cannot be opened. `_reopen_reader` runs while this is set."""
         self._reopening: asyncio.Task[None] | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._bridge = Bridge()
+        self._loop = LoopThread("PostgreSQL session")
+        self._loop.start()
         try:
             self._call(self._open(wanted, lock_timeout_s))
         except BaseException:
@@ -242,7 +247,7 @@ class Session:
 
     def _call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
-            return self._bridge.call(coroutine)
+            return self._loop.wait(coroutine)
         except connection_errors() as error:
             raise explain(error, self.target) from error
 
@@ -337,7 +342,7 @@ class Session:
 
     def stop_waiting(self) -> None:
         """Make the running sync, and later ones, give up on the server after `STOP_TIMEOUT_S`."""
-        self._bridge.call(self._stop_waiting())
+        self._loop.wait(self._stop_waiting())
 
     async def _stop_waiting(self) -> None:
         self._patience_s = STOP_TIMEOUT_S
@@ -346,7 +351,7 @@ class Session:
 
     def catch_up(self) -> None:
         """Wait briefly for the query tables to show everything that is committed."""
-        self._bridge.call(self._catch_up())
+        self._loop.wait(self._catch_up())
 
     async def _catch_up(self) -> None:
         try:
@@ -358,9 +363,9 @@ class Session:
     def close(self) -> None:
         """Drop the connections, and with them the lock."""
         try:
-            self._bridge.call(self._disconnect())
+            self._loop.wait(self._disconnect())
         finally:
-            self._bridge.close()
+            self._loop.stop()
 
     async def _disconnect(self) -> None:
         for task in self._tasks:

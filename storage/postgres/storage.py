@@ -20,8 +20,9 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
 from allsource.storage.model.entry import Entry, Part, Place, decode_entry, is_filler
@@ -51,10 +52,12 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.model.verification import audit
 from allsource.storage.model.writes import check_continues, combined
 from allsource.storage.postgres import log_indexes, log_tables
-from allsource.storage.postgres.driver import NO_CHECKPOINTS, Target
-from allsource.storage.postgres.migrate import NODE, SchemaOwner
-from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, Rewritten, Slice, page
-from allsource.storage.postgres.session import LOCK_TIMEOUT_S, Session
+from allsource.storage.postgres.driver import NO_CHECKPOINTS
+from allsource.storage.postgres.key_filter import tag_key
+from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S, NODE, SchemaOwner
+from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, Rewritten, page
+from allsource.storage.postgres.session import Session
+from allsource.storage.postgres.target import Target
 
 CACHED_HEADS = 1 << 15
 CACHED_TAGS = CACHED_MARKS = 1 << 13
@@ -226,7 +229,7 @@ class PostgresStorage:
     def _note_tag(self, entry: Entry, part: Part) -> None:
         partition, tag = entry.partition, tag_of(part.stream)
         if part.first_tag_number == 1:
-            self._seen.add_tag(partition, tag)
+            self._seen.add(partition, tag_key(tag))
         head = TagHead(part.first_tag_number + part.count - 1, entry.index)
         self._tag_heads.put((partition, tag), head)
 
@@ -416,9 +419,6 @@ class PostgresStorage:
 
     def head(self, partition: int, stream: str) -> StreamHead | None:
         self._check_open()
-        return self._head(partition, stream)
-
-    def _head(self, partition: int, stream: str) -> StreamHead | None:
         head = self._heads[partition, stream]
         if head is None:
             overlay = self._overlay(partition)
@@ -448,19 +448,35 @@ class PostgresStorage:
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]:
+        return self._slices(partition, SLICES, stream, from_version, forward, slices_max)
+
+    def tag_slices(
+        self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        return self._slices(partition, TAG_SLICES, tag, from_number, forward, slices_max)
+
+    def _slices(
+        self, partition: int, index: Index, name: str, start: int, forward: bool, slices_max: int
+    ) -> list[Any]:
         self._check_open()
-        start = min(max(from_version, 0), INDEX_MAX)
-        overlay = self._overlay(partition)
+        start, overlay = min(max(start, 0), INDEX_MAX), self._overlay(partition)
+        removed = overlay.removed_count(index, name)
 
-        def stored(most: int) -> list[StreamSlice]:
-            if not self._seen.may_hold(partition, stream):
+        def kept(slices: list[Any]) -> list[Any]:
+            if not removed:
+                return slices
+            return [piece for piece in slices if not overlay.is_removed(index, (name, *piece))]
+
+        def stored(limit: int) -> list[Any]:
+            if not self._seen.may_hold(partition, name if index is SLICES else tag_key(name)):
                 return []
-            return self._session.ask_log(
-                log_indexes.slices, partition, stream, start, overlay.bound, forward=forward, most=most
+            rows = self._session.ask_log(
+                log_indexes.slices, partition, index, name, start, overlay.bound, forward, limit + removed
             )
+            return kept(rows)[:limit]
 
-        above, stored_rows = _remaining(overlay, SLICES, stream, overlay.slices(stream), stored)
-        return page(above, start, forward=forward, slices_max=slices_max, stored=stored_rows)
+        above = overlay.slices(name) if index is SLICES else overlay.tag_slices(name)
+        return page(kept(above), start, forward=forward, slices_max=slices_max, stored=stored)
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
         self._check_open()
@@ -468,28 +484,11 @@ class PostgresStorage:
         if head is None:
             overlay = self._overlay(partition)
             head = overlay.tag_head(tag)
-            if head is None and self._seen.may_hold_tag(partition, tag):
+            if head is None and self._seen.may_hold(partition, tag_key(tag)):
                 head = self._session.ask_log(log_indexes.tag_head, partition, tag, overlay.bound)
             if head is not None:
                 self._tag_heads.put((partition, tag), head)
         return head
-
-    def tag_slices(
-        self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
-    ) -> list[TagSlice]:
-        self._check_open()
-        start = min(max(from_number, 0), INDEX_MAX)
-        overlay = self._overlay(partition)
-
-        def stored(most: int) -> list[TagSlice]:
-            if not self._seen.may_hold_tag(partition, tag):
-                return []
-            return self._session.ask_log(
-                log_indexes.tag_slices, partition, tag, start, overlay.bound, forward=forward, most=most
-            )
-
-        above, stored_rows = _remaining(overlay, TAG_SLICES, tag, overlay.tag_slices(tag), stored)
-        return page(above, start, forward=forward, slices_max=slices_max, stored=stored_rows)
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:
         self._check_open()
@@ -522,7 +521,7 @@ class PostgresStorage:
         start = after.encode()
         for stream in overlay.streams():
             if stream.startswith(prefix) and stream.encode() > start:
-                head = self._head(partition, stream)
+                head = self.head(partition, stream)
                 assert head is not None
                 found[stream] = head
         return sorted(found.items(), key=lambda item: item[0].encode())[:limit]
@@ -650,17 +649,3 @@ def _rewritten(overlay: Overlay, rows: Iterable[tuple[int, bytes]]) -> Iterator[
         elif new.index > done:
             yield new.index, new.record
             done = new.index
-
-
-def _remaining(
-    overlay: Overlay, index: Index, name: str, above: list[Slice], stored: Callable[[int], list[Slice]]
-) -> tuple[list[Slice], Callable[[int], list[Slice]]]:
-    """The arguments of `page`, without the slices that a rewrite has removed."""
-    removed = overlay.removed_count(index, name)
-    if not removed:
-        return above, stored
-
-    def kept(slices: list[Slice]) -> list[Slice]:
-        return [piece for piece in slices if not overlay.is_removed(index, (name, *piece))]
-
-    return kept(above), lambda most: kept(stored(most + removed))[:most]

@@ -9,15 +9,17 @@ that another writer came first, and the caller must roll back. Table constraints
 
 from __future__ import annotations
 
+import re
+from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 from allsource.storage.model.chunks import Chunk, unpack_chunks
 from allsource.storage.model.entry import Mark, Part, is_filler
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import tag_of
-from allsource.storage.postgres.jsonb import fits_jsonb
 
 _APPENDED = """
 WITH wanted AS (
@@ -316,3 +318,51 @@ class Recording:
 
 def _columns(rows: Sequence[tuple[Any, ...]], width: int) -> list[list[Any]]:
     return [list(column) for column in zip(*rows, strict=True)] or [[] for _ in range(width)]
+
+
+# -- which JSON texts are also stored as JSONB
+#
+# `try_jsonb` turns what the server cannot parse into NULL. `fits_jsonb` rules out what the server parses
+# but cannot work with afterwards. JSONB prints numbers without an exponent, so 75 KB of `1e131071` become
+# more than the 1 GB that a value can have. Such a row would fail every query that prints it, and `pg_dump`.
+
+JSONB_BYTES_MAX = 128 << 20
+JSONB_VALUES_MAX = 4 << 20
+"""The parser needs about 100 bytes of memory per value, and fails at 2^23 members of an object."""
+JSONB_DEPTH_MAX = 512
+"""Operators and clients' parsers recurse, and run out of stack before the server's parser does."""
+ZEROS_MAX = 1 << 18
+ZEROS_PER_BYTE = 64
+"""Exponents may add `ZEROS_MAX` digits, and this many per byte of the text: enough for 64-bit floats."""
+
+_exponents = re.compile(rb"[eE][+-]?0*+([0-9]++)(?![^\s,\]}])").findall
+_STRING = re.compile(rb'"[^"]*"')
+_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NOT_BRACKETS = bytes(set(range(256)) - set(b"[{]}"))
+
+
+def fits_jsonb(text: bytes) -> bool:
+    """Whether `text` is safe to give to `try_jsonb`. It need not be JSON."""
+    size = len(text)
+    if size > JSONB_VALUES_MAX and (
+        size > JSONB_BYTES_MAX or sum(map(text.count, b',"')) > JSONB_VALUES_MAX
+    ):
+        return False
+    zeros_max = min(ZEROS_MAX + ZEROS_PER_BYTE * size, JSONB_BYTES_MAX)
+    # Count inside strings too, which is faster and almost always sufficient.
+    if (size <= JSONB_DEPTH_MAX or text.count(b"[") + text.count(b"{") <= JSONB_DEPTH_MAX) and _zeros(
+        text
+    ) <= zeros_max:
+        return size > 0
+    outside = _STRING.sub(b"", text.replace(b"\\\\", b"").replace(b'\\"', b""))
+    return _zeros(outside) <= zeros_max and _depth(outside) <= JSONB_DEPTH_MAX
+
+
+def _zeros(text: bytes) -> int:
+    """The sum of the exponents. Ten digits of one exceed every limit."""
+    found = _exponents(text)
+    return sum([int(digits[:10]) for digits in found]) if found else 0
+
+
+def _depth(text: bytes) -> int:
+    return max(accumulate(array("b", text.translate(_STEPS, _NOT_BRACKETS))), default=0)

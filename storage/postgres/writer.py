@@ -46,7 +46,7 @@ _WRITE_NOTHING = "UPDATE store SET incarnation = incarnation"
 
 
 class Writer:
-    """It runs on the private loop (`bridge`); any thread can read `outage`."""
+    """It runs on the session's event loop; any thread can read `outage`."""
 
     identity: Identity
 

@@ -19,7 +19,6 @@ Modules
     adoption    turns a checkpoint into an independent store
     restoring   builds the data directories of a new cluster from checkpoints
     migration   converts a directory of log format 1 when it is opened
-    forking     lets a forked child exit without touching its parent's database
     metrics     RocksDB's properties, for /metrics
 
 Constraints

@@ -35,7 +35,7 @@ _OF_THE_CACHE = {
 }
 
 
-def figures(database: Database) -> dict[str, int]:
+def database_metrics(database: Database) -> dict[str, int]:
     """The metrics by name. Per-family metrics carry a Prometheus `family` label."""
     found = {
         f'rocksdb_{name}{{family="{family}"}}': int(handle.property_value(property) or 0)

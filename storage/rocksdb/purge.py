@@ -99,8 +99,8 @@ class Purge:
         family = self._database.families[role]
         values, tombstones, _ = count_keys(family) or (0, 0, 0)
         for table in ("active-mem-table", "imm-mem-tables"):
-            deletes = _figure(family, f"num-deletes-{table}")
-            values += _figure(family, f"num-entries-{table}") - deletes
+            deletes = _property(family, f"num-deletes-{table}")
+            values += _property(family, f"num-entries-{table}") - deletes
             tombstones += deletes
         if not many and (self._complete or (role != keys.IDS and tombstones >= TOMBSTONES_MAX)):
             return tombstones > 0
@@ -108,7 +108,7 @@ class Purge:
 
     def _flush(self) -> None:
         families = [self._database.db, *self._database.families.values()]
-        self._need(sum(_figure(family, "cur-size-all-mem-tables") for family in families))
+        self._need(sum(_property(family, "cur-size-all-mem-tables") for family in families))
         for family in families:
             self._check()
             family.flush(wait=True)
@@ -153,12 +153,12 @@ class Purge:
     def _compact(self, family: Rdict, bottom: BottommostLevelCompaction) -> None:
         """rocksdict discards the result of a compaction, so a failure shows only in a counter."""
         self._check()
-        errors = _figure(self._database.db, "background-errors")
+        errors = _property(self._database.db, "background-errors")
         options = CompactOptions()
         options.set_bottommost_level_compaction(bottom)
         family.compact_range(None, None, options)
         self._check()
-        if _figure(self._database.db, "background-errors") > errors:
+        if _property(self._database.db, "background-errors") > errors:
             raise StorageFault(f"a compaction failed; {self._database.path / 'LOG'} has the reason")
 
     def _await_deletion(self, files: set[Path]) -> None:
@@ -200,9 +200,9 @@ class Purge:
         )
 
 
-def _figure(family: Rdict, name: str) -> int:
+def _property(family: Rdict, name: str) -> int:
     return family.property_int_value(f"rocksdb.{name}") or 0
 
 
 def _table_bytes(family: Rdict) -> int:
-    return _figure(family, "live-sst-files-size")
+    return _property(family, "live-sst-files-size")

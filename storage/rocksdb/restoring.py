@@ -7,7 +7,7 @@ configuration entries. The old cluster map is not copied: the control partition 
 cluster bootstraps from its config file. Last come the restore's own events, which suspend the retention
 policies and record what is missing (`model.restore_deletions`).
 
-No node may start until every directory is complete. `storage.files.restoring` enforces that.
+No node may start until every directory is complete. `storage.files.directory` enforces that.
 """
 
 from __future__ import annotations
@@ -23,9 +23,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from allsource.storage.files.cut import read_cut
-from allsource.storage.files.directory import claim_existing
+from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, read_format
-from allsource.storage.files.restoring import check_empty, claim_to_restore, restored
 from allsource.storage.model.entry import (
     EVENTS,
     Append,

@@ -62,7 +62,7 @@ from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCach
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Batch, fault_of, named_faults, noted_fault
-from allsource.storage.rocksdb.metrics import figures
+from allsource.storage.rocksdb.metrics import database_metrics
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
@@ -195,7 +195,7 @@ class RocksStorage:
     def _configurations(self, partition: int) -> list[ConfigurationAt]:
         prefix = keys.configuration_key(partition, 0)[:3]
         indexes = [keys.index_of(key) for key, _ in self._database.scan(keys.META, prefix)]
-        entries = self._entries_at(partition, indexes)
+        entries = self.entries_at(partition, indexes)
         return [ConfigurationAt(entry.index, Configuration.decode(entry.payload())) for entry in entries]
 
     # -- writing
@@ -398,9 +398,6 @@ class RocksStorage:
 
     @named_faults
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
-        return self._entries_at(partition, indexes)
-
-    def _entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
         get = self._database.events.get
         records: list[bytes | None]
         if len(indexes) == 1:
@@ -717,7 +714,7 @@ class RocksStorage:
 
     @named_faults
     def properties(self) -> Mapping[str, int]:
-        found = figures(self._database)
+        found = database_metrics(self._database)
         with suppress(OSError):  # the other metrics are still useful
             found = {**found, "disk_free_bytes": free_bytes(self.path)}
         return found

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from allsource.config.client_secret import derived_client_secret
 from allsource.config.file_permissions import exposures
 from allsource.config.load import ConfigFault, load_settings
+from allsource.config.schema import derived_client_secret
 from tests.config.conftest import MINIMAL
 
 SECRET = "correct horse"

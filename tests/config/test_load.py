@@ -9,7 +9,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from allsource.config.client_secret import derived_client_secret
 from allsource.config.load import ConfigFault, Fault, load_settings
 from allsource.config.schema import (
     HttpSettings,
@@ -19,6 +18,7 @@ from allsource.config.schema import (
     Settings,
     StorageSettings,
     default_cluster_id,
+    derived_client_secret,
 )
 from tests.config.conftest import MINIMAL, REACHABLE, Faults, Load
 

@@ -31,8 +31,8 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.postgres import format1
-from allsource.storage.postgres.driver import node_target
 from allsource.storage.postgres.storage import PostgresStorage
+from allsource.storage.postgres.target import node_target
 from allsource.storage.repository import open_repository
 from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES, build_of
 from tests.releases.stores import (

@@ -17,9 +17,9 @@ from allsource.cli.control.ports import free_ports
 from allsource.cli.targets import find_target
 from allsource.client import Client, ConnectionRefused, InvalidRequest, NewEvent
 from allsource.config import compat
-from allsource.config.client_secret import derived_client_secret
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.rules import contradictions
+from allsource.config.schema import derived_client_secret
 from allsource.node.daemon import SettingsRefused, start_node
 from tests.releases.builds import FORMAT_1, FORMAT_2, ROOT
 from tests.releases.stores import SETTINGS, unpack

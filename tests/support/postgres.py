@@ -12,9 +12,10 @@ from time import monotonic
 from typing import Any
 
 from allsource.storage.model.events import NewEvent
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.storage import PostgresStorage
+from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import (
     DROPPED,
     PARTITIONS,

@@ -26,8 +26,9 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.postgres import migrate, purging
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
+from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import P
 from tests.storage.postgres_proxies import pgbouncer
 from tests.storage.postgres_server import PostgresServer

@@ -12,8 +12,9 @@ import pytest
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.postgres import migrate
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.target import parse_target
 
 pytestmark = pytest.mark.postgres
 

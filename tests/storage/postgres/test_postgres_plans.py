@@ -17,11 +17,12 @@ from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.subscriptions import Track
 from allsource.storage.model.times import as_datetime
-from allsource.storage.postgres import deleting, log_indexes, log_tables, retention
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres import deleting, log_indexes, log_tables, scavenging
+from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.target import parse_target
 
 pytestmark = pytest.mark.postgres
 
@@ -218,10 +219,10 @@ async def test_a_repository_with_deletions(
         "forget an append": lambda: deleting.forget_append(connection, PARTITION, 200_000 + ROWS // 2, 0),
         "superseded record": lambda: deleting.delete_at(connection, [(PARTITION, 99_999)]),
         "id that is used again": lambda: deleting.delete_first_ids(connection, [(PARTITION, b"\x80" * 16)]),
-        "retention: streams": fetch(retention._STREAMS, name(ROWS // 2), "m", "n", 3),
-        "retention: age": fetch(retention._LAST_EXPIRED, LONG, middle),
-        "retention: sizes": fetch(retention._SIZES, [LONG], [ROWS // 2], [ROWS // 2 + 3]),
-        "retention: oldest": fetch(retention._OLDEST, LONG, ROWS // 2, ROWS, 3),
+        "retention: streams": fetch(scavenging._STREAMS, name(ROWS // 2), "m", "n", 3),
+        "retention: age": fetch(scavenging._LAST_EXPIRED, LONG, middle),
+        "retention: sizes": fetch(scavenging._SIZES, [LONG], [ROWS // 2], [ROWS // 2 + 3]),
+        "retention: oldest": fetch(scavenging._OLDEST, LONG, ROWS // 2, ROWS, 3),
     }
     tables = "events, event_streams, marks, partitions, deleted_parts"
     await check(connection, operations, GROW_DELETED, tables, analyze=analyzed_at is not None)
@@ -252,10 +253,10 @@ async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pyte
         "head": ask(log_indexes.head, LONG, END),
         "head of a short stream": ask(log_indexes.head, name(ROWS // 2), END),
         "head of none": ask(log_indexes.head, "zz", END),
-        "slices": ask(log_indexes.slices, LONG, ROWS // 2, END, forward=True, most=3),
-        "slices backward": ask(log_indexes.slices, LONG, ROWS // 2, END, forward=False, most=3),
-        "tag slices": ask(log_indexes.tag_slices, "t", ROWS, END, forward=True, most=3),
-        "tag slices backward": ask(log_indexes.tag_slices, "t", ROWS, END, forward=False, most=3),
+        "slices": ask(log_indexes.slices, SLICES, LONG, ROWS // 2, END, True, 3),
+        "slices backward": ask(log_indexes.slices, SLICES, LONG, ROWS // 2, END, False, 3),
+        "tag slices": ask(log_indexes.slices, TAG_SLICES, "t", ROWS, END, True, 3),
+        "tag slices backward": ask(log_indexes.slices, TAG_SLICES, "t", ROWS, END, False, 3),
         "tag head": ask(log_indexes.tag_head, "t", END),
         "tag head of none": ask(log_indexes.tag_head, "u", END),
         "mark": ask(log_indexes.mark, name(1), END),

@@ -34,8 +34,9 @@ from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.postgres.appending import Appending
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
+from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
 from tests.storage.deletion_contract import DeletionContract

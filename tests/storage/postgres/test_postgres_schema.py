@@ -19,14 +19,8 @@ from allsource.storage.model.errors import (
     StorageFault,
     Unavailable,
 )
-from allsource.storage.postgres.driver import (
-    Target,
-    connect,
-    driver,
-    node_target,
-    parse_target,
-    with_schema,
-)
+from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.migrate import (
     DELETION_VERSION,
     NODE,
@@ -36,13 +30,15 @@ from allsource.storage.postgres.migrate import (
     prepare,
     schema_version,
 )
+from allsource.storage.postgres.target import Target, node_target, parse_target, with_schema
 
 pytestmark = pytest.mark.postgres
 
 OURS = SchemaOwner(REPOSITORY, 32)
 PREPARE = """
 import asyncio, sys
-from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres.target import parse_target
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 
 async def main():

@@ -25,9 +25,9 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.open import open_storage
-from allsource.storage.postgres.driver import parse_target
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter
 from allsource.storage.postgres.storage import PostgresStorage
+from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import (
     PARTITIONS,
     Backend,

@@ -15,10 +15,15 @@ from allsource.storage.model.entry import EVENTS, make_entry
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.postgres import projection
-from allsource.storage.postgres.jsonb import BYTES_MAX, DEPTH_MAX, VALUES_MAX, fits_jsonb
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.storage import PostgresStorage
-from allsource.storage.postgres.tables import Recording
+from allsource.storage.postgres.tables import (
+    JSONB_BYTES_MAX,
+    JSONB_DEPTH_MAX,
+    JSONB_VALUES_MAX,
+    Recording,
+    fits_jsonb,
+)
 from tests.foreign import foreign_event
 from tests.storage.logs import new_append
 from tests.support.postgres import open_postgres, sql, wait_for
@@ -59,7 +64,7 @@ JSONB = {
     "exponents in strings": many(b'"\\" 1e131000, "', 100),
     "brackets in a string": b'"%b"' % (b"[" * 5000),
     "many shallow objects": many(b"{}", 5000),
-    "nested": nested(DEPTH_MAX),
+    "nested": nested(JSONB_DEPTH_MAX),
     "a long tenant": tenant(b'"%b"' % "".join(map(chr, range(0x20000, 0x21000))).encode()),
 }
 TEXTS = [*NOT_JSONB.values(), *JSONB.values()]
@@ -156,7 +161,7 @@ def test_a_statement_is_bounded_by_the_uncompressed_size(
 
 
 def test_what_the_servers_parser_has_no_memory_for_is_not_given_to_it() -> None:
-    assert not fits_jsonb(many(b"0", VALUES_MAX + 2))
-    assert fits_jsonb(b'"%b"' % (b"x" * 2 * VALUES_MAX))
-    assert not fits_jsonb(bytes(BYTES_MAX + 1))
-    assert not fits_jsonb(nested(DEPTH_MAX + 1))
+    assert not fits_jsonb(many(b"0", JSONB_VALUES_MAX + 2))
+    assert fits_jsonb(b'"%b"' % (b"x" * 2 * JSONB_VALUES_MAX))
+    assert not fits_jsonb(bytes(JSONB_BYTES_MAX + 1))
+    assert not fits_jsonb(nested(JSONB_DEPTH_MAX + 1))
