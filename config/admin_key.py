@@ -37,10 +37,10 @@ def signature(secret: str, method: str, target: str, body: bytes, at_s: int | No
 
 def fault_of(given: str, secrets: Iterable[str], method: str, target: str, body: bytes) -> str | None:
     """Return why the signature is invalid for this request, or None if one of the secrets verifies it."""
-    found = _SIGNATURE.fullmatch(given)
-    if found is None:
+    match = _SIGNATURE.fullmatch(given)
+    if match is None:
         return "the signature is missing or malformed"
-    at_s = int(found[1])
+    at_s = int(match[1])
     candidates = [signature(secret, method, target, body, at_s) for secret in secrets if secret]
     if not any(hmac.compare_digest(candidate, given) for candidate in candidates):
         return "the signature was made with another key, or for another request"

@@ -304,8 +304,8 @@ def hides(keyword: str) -> Callable[[_F], _F]:
 
     def decorate(function: _F) -> _F:
         whole = signature(function)
-        shown = [one for one in whole.parameters.values() if one.name != keyword]
-        vars(function)["__signature__"] = whole.replace(parameters=shown)
+        documented = [parameter for parameter in whole.parameters.values() if parameter.name != keyword]
+        vars(function)["__signature__"] = whole.replace(parameters=documented)
         return function
 
     return decorate
@@ -340,10 +340,10 @@ def _old_attribute(module: str, name: str) -> Any:
         places = [] if name.startswith("__") else [f"{new}.{name}" for new in _successors(module)]
     for place in places:
         new_module, _, new_name = place.rpartition(".")
-        found = getattr(import_module(_ROOT + new_module), new_name, UNSET)
-        if found is not UNSET:
+        value = getattr(import_module(_ROOT + new_module), new_name, UNSET)
+        if value is not UNSET:
             _warn(f"{_ROOT}{old} is deprecated; use {_ROOT}{place}")
-            return found
+            return value
     raise AttributeError(f"module {_ROOT + module!r} has no attribute {name!r}")
 
 

@@ -50,19 +50,19 @@ def parameters_of(text: str) -> dict[str, str]:
     login, addresses, database, query = parts.groups("")
     user, _, password = login.partition(":")
     hosts, ports = zip(*map(_host_and_port, addresses.split(",")), strict=True)
-    found = {"user": user, "password": password, "dbname": database}
-    found |= {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else ""}
-    found = {name: unquote(value) for name, value in found.items()}
+    parameters = {"user": user, "password": password, "dbname": database}
+    parameters |= {"host": ",".join(hosts), "port": ",".join(ports) if any(ports) else ""}
+    parameters = {name: unquote(value) for name, value in parameters.items()}
     if not all("=" in pair for pair in query.split("&") if pair):
         raise ValueError("a parameter has no value; write ?name=value&name=value")
-    found |= {"dbname" if name == "database" else name: value for name, value in parse_qsl(query)}
-    for port in filter(None, found["port"].split(",")):
+    parameters |= {"dbname" if name == "database" else name: value for name, value in parse_qsl(query)}
+    for port in filter(None, parameters["port"].split(",")):
         if not (port.isdecimal() and 0 < int(port) < 1 << 16):
             raise ValueError("a port is not a number from 1 to 65535; in a password, write / as %2F")
-    return {name: value for name, value in found.items() if value}
+    return {name: value for name, value in parameters.items() if value}
 
 
 def _host_and_port(address: str) -> tuple[str, str]:
-    if (found := _ADDRESS.fullmatch(address)) is None:
+    if (match := _ADDRESS.fullmatch(address)) is None:
         raise ValueError("a host is invalid; write an IPv6 address as [::1]")
-    return found[1] or found[2], found[3] or ""
+    return match[1] or match[2], match[3] or ""

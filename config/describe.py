@@ -19,22 +19,22 @@ from allsource.config.values import Count
 def describe(settings: Settings) -> str:
     """The settings as YAML in schema order, below a comment that states the durability guarantee."""
     promise = guarantee_of(settings)
-    top = _shown(settings)
+    top = _scalars(settings)
     if promise.durability != settings.durability:
         del top["durability"]  # it has no effect with this backend
     for section in SECTIONS:
-        top[section] = _shown(getattr(settings, section))
-    top[NODES] = [_shown(node) for node in settings.nodes]
+        top[section] = _scalars(getattr(settings, section))
+    top[NODES] = [_scalars(node) for node in settings.nodes]
     text: str = yaml.safe_dump(top, sort_keys=False, allow_unicode=True, width=1000)
     return f"# durability {promise.durability}: {promise.meaning}\n{text}"
 
 
-def _shown(part: Any) -> dict[str, Any]:
+def _scalars(part: Any) -> dict[str, Any]:
     """The scalar settings of one object, in config file syntax. Unset ones are omitted."""
-    shown: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     cls: type = type(part)
     for key, setting in fields_of(cls).items():
         text = setting.kind.show(getattr(part, setting.field))
         if text:
-            shown[key] = int(text) if isinstance(setting.kind, Count) else text
-    return shown
+            values[key] = int(text) if isinstance(setting.kind, Count) else text
+    return values

@@ -119,10 +119,10 @@ def read_mapping(text: str, faults: list[Fault]) -> Keys | None:
     return None
 
 
-def read_text(path: Path, faults: list[Fault], most: int = BYTES_MAX) -> str | None:
-    """Read the file, of at most `most` bytes. On failure, add to `faults` and return None."""
+def read_text(path: Path, faults: list[Fault], bytes_max: int = BYTES_MAX) -> str | None:
+    """Read the file, of at most `bytes_max` bytes. On failure, add to `faults` and return None."""
     try:
-        text = read_text_file(path, most)
+        text = read_text_file(path, bytes_max)
         if text or not path.is_fifo():
             return text
         faults.append(Fault(0, "", "is an empty pipe; a command that reads it twice needs a regular file"))
@@ -139,7 +139,7 @@ def read_item(text: str, faults: list[Fault], name: str = "", loader: type[Loade
     `name` is the key of the root in error messages.
     """
     try:
-        documents = (one for one in yaml.compose_all(text, Loader=loader) if one.value != "")
+        documents = (document for document in yaml.compose_all(text, Loader=loader) if document.value != "")
         node, second = next(documents, None), next(documents, None)
         if second is not None:
             problem = "expected a single document, but `---` begins another"
@@ -162,8 +162,8 @@ def lookalikes(text: str) -> list[Fault]:
     """The first lines with a character that only looks like ASCII. Add them to the errors of a file: such
     a character is invisible in an editor, and YAML often fails at another line."""
     lines = enumerate(text.split("\n"), 1)
-    found = [(number, what) for number, line in lines if (what := lookalike_in(_COMMENT.sub("", line)))]
-    return [Fault(number, "", f"has {what}") for number, what in found[:10]]
+    suspects = [(number, what) for number, line in lines if (what := lookalike_in(_COMMENT.sub("", line)))]
+    return [Fault(number, "", f"has {what}") for number, what in suspects[:10]]
 
 
 def expanded_size(item: Item, known: dict[int, int] | None = None) -> int:
@@ -206,13 +206,13 @@ class _Conversion:
         if id(node) not in self._done:
             self._done[id(node)] = None
             self._done[id(node)] = self._convert(node, line, key)
-        found = self._done[id(node)]
-        if found is None:
+        converted = self._done[id(node)]
+        if converted is None:
             self._faults.append(
                 Fault(line, key, "found an alias that refers to the value that contains it")
             )
             return Text(line, None)
-        return found
+        return converted
 
     def _convert(self, node: yaml.Node, line: int, key: str) -> Item:
         if node.tag not in _PLAIN_TAGS:
@@ -225,7 +225,7 @@ class _Conversion:
         return Text(line, None if is_null else node.value, bool(getattr(node, "style", None)))
 
     def _keys(self, node: yaml.MappingNode, line: int, prefix: str) -> Keys:
-        found = Keys(line)
+        mapping = Keys(line)
         merged: list[Item] = []
         for key_node, value_node in node.value:
             line = key_node.start_mark.line + 1
@@ -241,15 +241,15 @@ class _Conversion:
                 self._count_merged(len(merged))
                 continue
             key = f"{prefix}.{name}" if prefix else name
-            if name in found.values:
-                message = f"given twice; it is on line {found.lines[name]} already"
+            if name in mapping.values:
+                message = f"given twice; it is on line {mapping.lines[name]} already"
                 self._faults.append(Fault(line, key, message))
                 continue
-            found.values[name] = self.item(value_node, key)
-            found.lines[name] = line
+            mapping.values[name] = self.item(value_node, key)
+            mapping.lines[name] = line
         for source in merged:
-            self._merge(source, found, prefix)
-        return found
+            self._merge(source, mapping, prefix)
+        return mapping
 
     def _merge(self, source: Item, into: Keys, key: str) -> None:
         """Copy the keys that `into` lacks."""

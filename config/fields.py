@@ -52,13 +52,13 @@ class SettingField:
 def fields_of(cls: type) -> dict[str, SettingField]:
     """The scalar settings of a schema class by key, in declaration order."""
     hints = get_type_hints(cls, include_extras=True)
-    found = {}
+    settings = {}
     for field in fields(cls):
         for kind in getattr(hints[field.name], "__metadata__", ()):
             key = field.name.removesuffix("_ms") if isinstance(kind, Duration) else field.name
             default = None if field.default is MISSING else field.default
-            found[key] = SettingField(key, field.name, kind, default)
-    return found
+            settings[key] = SettingField(key, field.name, kind, default)
+    return settings
 
 
 def all_settings() -> Iterator[tuple[str, SettingField]]:

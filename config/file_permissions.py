@@ -30,8 +30,8 @@ def is_open_to_others(path: Path) -> bool:
 
 def exposures(file: Path) -> list[str]:
     """One warning for each file with secrets that other users can read, starting with the config file."""
-    found = [exposure(path, " and ".join(keys)) for path, keys in _secrets_by_file(file).items()]
-    return [sentence for sentence in found if sentence]
+    warnings = [exposure(path, " and ".join(keys)) for path, keys in _secrets_by_file(file).items()]
+    return [sentence for sentence in warnings if sentence]
 
 
 def exposure(path: Path, what: str) -> str:
@@ -47,10 +47,10 @@ def exposure(path: Path, what: str) -> str:
 def _secrets_by_file(file: Path) -> dict[Path, list[str]]:
     faults: list[Fault] = []  # the loader reports these
     top = read_document(file, faults) if file.is_file() else None  # the loader has emptied a pipe
-    found: dict[Path, list[str]] = {}
+    keys_by_file: dict[Path, list[str]] = {}
     for key, path in _secrets_of(top, file) if top is not None else ():
-        found.setdefault(path, []).append(key)
-    return found
+        keys_by_file.setdefault(path, []).append(key)
+    return keys_by_file
 
 
 def _secrets_of(top: Keys, file: Path) -> Iterator[tuple[str, Path]]:

@@ -161,28 +161,28 @@ class _Reader:
 
     def _section(self, top: Keys, section: str) -> Keys:
         """A section's keys. An empty section (all commented out, say) counts as absent."""
-        found = top.values.get(section)
+        item = top.values.get(section)
         line = top.lines.get(section, top.line)
-        if isinstance(found, Keys):
-            return found
-        if found is not None and not (isinstance(found, Text) and found.text is None):
+        if isinstance(item, Keys):
+            return item
+        if item is not None and not (isinstance(item, Text) and item.text is None):
             allowed = ", ".join(keys_of(SECTIONS[section]))
-            self._fault(line, section, f"found {found}; allowed: a mapping of {allowed}")
+            self._fault(line, section, f"found {item}; allowed: a mapping of {allowed}")
         return Keys(line)
 
     def _nodes(self, top: Keys, cluster_name: str, cluster_id: str) -> tuple[NodeSettings, ...]:
-        found = top.values.get(NODES)
+        listed = top.values.get(NODES)
         line = self._lines[NODES] = top.lines.get(NODES, top.line)
-        if not isinstance(found, Items):
-            what = "missing" if found is None else f"found {found}"
+        if not isinstance(listed, Items):
+            what = "missing" if listed is None else f"found {listed}"
             self._fault(line, NODES, f"{what}; allowed: a list of nodes, each with {_listed(NodeSettings)}")
             return ()
-        if len(found.items) > FAULTS_MAX:
-            self._fault(line, NODES, f"found {len(found.items)} nodes; allowed: 1 to {NODES_MAX}")
+        if len(listed.items) > FAULTS_MAX:
+            self._fault(line, NODES, f"found {len(listed.items)} nodes; allowed: 1 to {NODES_MAX}")
             return ()
         return tuple(
             self._node(item, f"{NODES}[{i}]", cluster_name, cluster_id)
-            for i, item in enumerate(found.items)
+            for i, item in enumerate(listed.items)
         )
 
     def _node(self, item: Item, key: str, cluster_name: str, cluster_id: str) -> NodeSettings:
@@ -247,7 +247,7 @@ class _Reader:
             case [("file", Text(at, str() as name))] if isinstance(kind, Secret):
                 return self._secret_in(setting, name, at, key)
             case Items(_, names) if isinstance(kind, HostNames | Networks) and len(names) <= FAULTS_MAX:
-                texts = [one.text or "?" if isinstance(one, Text) else "?" for one in names]
+                texts = [part.text or "?" if isinstance(part, Text) else "?" for part in names]
                 return self._given(setting, ",".join(text[:300] for text in texts), line, key, "")
             case list() if isinstance(kind, Secret):
                 self._fault(item.line, key, "found a mapping; allowed: {env: NAME} or {file: PATH}")
@@ -262,11 +262,11 @@ class _Reader:
         if not isinstance(setting.kind, Directory | File):
             text = trimmed(text)
         elif (mistake := _mistake_in_path(text)) and key not in (() if origin else self._outside):
-            found = f"{Text(line, text)} {mistake}; to keep this path, write {{literal: {text!r}}}"
+            message = f"{Text(line, text)} {mistake}; to keep this path, write {{literal: {text!r}}}"
             if exists_literally(text, (self._folder, Path())):
-                self._warnings.append(f"{key}: used as written, because it exists: {found}")
+                self._warnings.append(f"{key}: used as written, because it exists: {message}")
             elif not (self._as_client and isinstance(setting.kind, Directory)):
-                self._fault(line, key, f"{origin}: {found}" if origin else found)
+                self._fault(line, key, f"{origin}: {message}" if origin else message)
                 return None
         return self._parsed(setting, text, line, key, origin)
 

@@ -30,22 +30,22 @@ def reachable_nodes(settings: Settings) -> list[tuple[NodeSettings, str]]:
 
 def transition_of(settings: Settings) -> str:
     """The transitional modes in use, on any address, as a sentence without its full stop; empty if none."""
-    told = []
+    clauses = []
     if settings.tls.is_optional:
-        told.append(f"connections without TLS are accepted (tls.mode: {settings.tls.mode})")
+        clauses.append(f"connections without TLS are accepted (tls.mode: {settings.tls.mode})")
     if settings.auth.is_optional:
-        told.append("HTTP requests without a token are accepted (auth.anonymous: allow)")
-    return "; ".join(told)
+        clauses.append("HTTP requests without a token are accepted (auth.anonymous: allow)")
+    return "; ".join(clauses)
 
 
 def exposure_of(settings: Settings) -> str:
     """What others on the network can do, as a sentence without its full stop; empty if nothing."""
     if not reachable_nodes(settings):
         return ""
-    told = [] if settings.tls.is_on else [_NOT_ENCRYPTED]
+    clauses = [] if settings.tls.is_on else [_NOT_ENCRYPTED]
     if settings.tls.is_optional:
-        told.append(_PARTLY_ENCRYPTED)
+        clauses.append(_PARTLY_ENCRYPTED)
     is_http_local = all(is_loopback(http_listen_address(settings, node)[0]) for node in settings.nodes)
     if (not settings.auth.users_file or settings.auth.is_optional) and not is_http_local:
-        told.append(_NOT_AUTHENTICATED)
-    return "; ".join(told)
+        clauses.append(_NOT_AUTHENTICATED)
+    return "; ".join(clauses)

@@ -26,8 +26,8 @@ _DOUBTFUL = re.compile(rf"^\${_NAME}$|\$[A-Z_]{{4}}")
 
 def variable_in(text: str, *, is_secret: bool = False) -> str | None:
     """The name of the first variable in the text, `NAME` for a template, or None if there is none."""
-    found = (_IN_SECRET if is_secret else _IN_TEXT).search(text)
-    return None if found is None else next(filter(None, found.groups()), "NAME")
+    match = (_IN_SECRET if is_secret else _IN_TEXT).search(text)
+    return None if match is None else next(filter(None, match.groups()), "NAME")
 
 
 def resembles_variable(secret: str) -> bool:

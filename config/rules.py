@@ -180,7 +180,7 @@ def _auth(auth: AuthSettings) -> Iterator[Contradiction]:
 
 def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
     """Exposing a cluster to the network requires an explicit `insecure: true`."""
-    if (told := exposure_of(settings)) and not settings.insecure:
+    if (exposure := exposure_of(settings)) and not settings.insecure:
         node, host = reachable_nodes(settings)[0]
         place = settings.nodes.index(node)
         yield Contradiction(
@@ -193,7 +193,7 @@ def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
                 "auth.users_file",
                 *_listen_keys(settings, node),
             ),
-            f"missing, while {node.id} can be reached from other machines ({host}) and {told}; "
+            f"missing, while {node.id} can be reached from other machines ({host}) and {exposure}; "
             + (_IN_TRANSITION if transition_of(settings) else _SECURE_OR_PRIVATE),
             "insecure",
         )
@@ -281,13 +281,13 @@ def _shared_directories(settings: Settings) -> Iterator[Contradiction]:
             )
 
 
-def _share_a_directory(settings: Settings, one: NodeSettings, other: NodeSettings) -> bool:
-    if one.id == other.id:  # already reported as a duplicate id
+def _share_a_directory(settings: Settings, node: NodeSettings, other: NodeSettings) -> bool:
+    if node.id == other.id:  # already reported as a duplicate id
         return False
-    if one.data_dir == other.data_dir and (settings.listen or (one.listen and other.listen)):
+    if node.data_dir == other.data_dir and (settings.listen or (node.listen and other.listen)):
         return False  # containers or machines behind one address; otherwise the directory's lock refuses
-    return _machine(one.host) == _machine(other.host) and _overlap(
-        os.path.normpath(one.data_dir), os.path.normpath(other.data_dir)
+    return _machine(node.host) == _machine(other.host) and _overlap(
+        os.path.normpath(node.data_dir), os.path.normpath(other.data_dir)
     )
 
 

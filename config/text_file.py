@@ -36,13 +36,13 @@ class NotText(OSError):
         super().__init__(errno.EINVAL, cause, str(path))
 
 
-def read_bounded(path: Path, most: int = BYTES_MAX) -> bytes:
+def read_bounded(path: Path, bytes_max: int = BYTES_MAX) -> bytes:
     """The content of a file or a pipe, which is opened once. Raises `OSError`, or `NotText` as soon as it
-    exceeds `most` bytes."""
+    exceeds `bytes_max` bytes."""
     with path.open("rb") as file:
-        content = file.read(most + 1)
-    if len(content) > most:
-        raise NotText(path, f"is too large; allowed: {most} bytes")
+        content = file.read(bytes_max + 1)
+    if len(content) > bytes_max:
+        raise NotText(path, f"is too large; allowed: {bytes_max} bytes")
     return content
 
 
@@ -58,9 +58,9 @@ def decoded(content: bytes, path: Path) -> str:
         raise NotText(path, cause) from None
 
 
-def read_text_file(path: Path, most: int = BYTES_MAX) -> str:
+def read_text_file(path: Path, bytes_max: int = BYTES_MAX) -> str:
     """`read_bounded`, then `decoded`."""
-    return decoded(read_bounded(path, most), path)
+    return decoded(read_bounded(path, bytes_max), path)
 
 
 def with_newlines(text: str) -> str:
@@ -94,12 +94,12 @@ def is_quoted(text: str) -> bool:
 
 def lookalike_in(text: str) -> str:
     """Name the first character that only looks like ASCII, and its fix; empty if there is none."""
-    found = _LOOKALIKE.search(text)
-    if found is None:
+    match = _LOOKALIKE.search(text)
+    if match is None:
         return ""
     fixes = {_ZERO_WIDTH: "remove it", _SPACES: "type a plain space", _QUOTES: "type \" or '"}
-    fix = next((fix for group, fix in fixes.items() if found[0] in group), "type it in ASCII")
-    return f"{_named(found[0])}; {fix}"
+    fix = next((fix for group, fix in fixes.items() if match[0] in group), "type it in ASCII")
+    return f"{_named(match[0])}; {fix}"
 
 
 def _named(character: str) -> str:

@@ -22,9 +22,9 @@ _CHECKPOINTS_MAX = 1000
 def is_upgraded(directory: Path, cluster_id: str, node_id: str) -> bool:
     """Whether release 0.1 created `directory` for this node."""
     try:
-        found = json.loads((directory / _FORMAT).read_bytes())
-        is_old = found["format"] == _LOG_FORMAT_1 or (directory / _MIGRATED).exists()
-        return is_old and (found["cluster_id"], found["node_id"]) == (cluster_id, node_id)
+        stored = json.loads((directory / _FORMAT).read_bytes())
+        is_old = stored["format"] == _LOG_FORMAT_1 or (directory / _MIGRATED).exists()
+        return is_old and (stored["cluster_id"], stored["node_id"]) == (cluster_id, node_id)
     except (OSError, ValueError, TypeError, KeyError):  # opening the store reports the error
         return False
 

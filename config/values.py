@@ -297,10 +297,10 @@ class Networks:
     allowed = "comma-separated IP addresses or networks like `10.0.0.0/8`, or `*`"
 
     def parse(self, text: str) -> tuple[str, ...]:
-        networks = tuple(one.strip() for one in text.split(",")) if text.strip() else ()
-        for one in networks:
-            if one != "*":
-                ipaddress.ip_network(one)
+        networks = tuple(network.strip() for network in text.split(",")) if text.strip() else ()
+        for network in networks:
+            if network != "*":
+                ipaddress.ip_network(network)
         return networks
 
     def show(self, value: tuple[str, ...]) -> str:

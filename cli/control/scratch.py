@@ -57,7 +57,9 @@ class Scratch:
     ) -> None:
         schemas = self._schemas()
         if self._kept:
-            also = f", the events in {', '.join(target.shown for target in schemas)}" if schemas else ""
+            also = (
+                f", the events in {', '.join(target.description for target in schemas)}" if schemas else ""
+            )
             note(f"data and logs of the cluster are kept in {self.directory}{also}")
             return
         if schemas:

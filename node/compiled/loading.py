@@ -33,16 +33,16 @@ _LIBRARY_MODULE = f"{LIBRARY}__mypyc"
 def sources(root: Path = ROOT) -> list[Path]:
     """A build's inputs, relative to `root`. They include uncompiled modules, because machine code depends
     on the types that it imports, and on the order of a `NamedTuple`'s fields."""
-    found, folders = [], [Path(top) for top in _TOP_FOLDERS]
+    paths, folders = [], [Path(top) for top in _TOP_FOLDERS]
     while folders:
         folder = folders.pop()
         for name in os.listdir(root / folder):
             path = folder / name
             if path.suffix == ".py" and path.stem.isidentifier():
-                found.append(path)
+                paths.append(path)
             elif os.path.exists(root / path / "__init__.py") and path.as_posix() not in _NOT_READ:
                 folders.append(path)  # packages only: a node's data may be next to its config file
-    return sorted(found)
+    return sorted(paths)
 
 
 def place(root: Path = ROOT) -> Path:
@@ -65,7 +65,7 @@ def is_wanted() -> bool:
 
 def usable() -> Path | None:
     """The build that a node would use if it started now, or None."""
-    return found if is_wanted() and (ROOT / BUILDS).is_dir() and (found := place()).is_dir() else None
+    return build if is_wanted() and (ROOT / BUILDS).is_dir() and (build := place()).is_dir() else None
 
 
 def use() -> None:

@@ -204,24 +204,24 @@ def list_checkpoints(checkpoints: Path) -> list[CheckpointInfo]:
     """The finished checkpoints in a directory (which need not exist), by name."""
     if not checkpoints.is_dir():
         return []
-    found = []
+    listed = []
     for path in sorted(checkpoints.iterdir()):
         if not path.name.startswith("."):
             with suppress(StorageFault):  # not a checkpoint, or being removed
-                found.append(read_checkpoint(path))
-    return found
+                listed.append(read_checkpoint(path))
+    return listed
 
 
-def check_checkpoint_limit(checkpoints: Path, most: int) -> None:
-    """Raise `TooManyCheckpoints` if one more would be more than `most` in a directory."""
+def check_checkpoint_limit(checkpoints: Path, limit: int) -> None:
+    """Raise `TooManyCheckpoints` if one more would be more than `limit` in a directory."""
     if not checkpoints.is_dir():
         return
     count = sum(not name.startswith(".") for name in os.listdir(checkpoints))
-    if count >= most:
+    if count >= limit:
         raise TooManyCheckpoints(
-            f"there are {count} checkpoints, and this node keeps at most {most} (limits.checkpoints_max): "
+            f"there are {count} checkpoints, and this node keeps at most {limit} (limits.checkpoints_max): "
             "each keeps old files on the disk; remove one first",
-            limit=most,
+            limit=limit,
         )
 
 
@@ -232,12 +232,12 @@ def remove_checkpoint(checkpoints: Path, name: str) -> CheckpointInfo:
     if place.is_symlink() or not place.is_dir():
         raise NotFound(f"there is no checkpoint {name!r} on this node", checkpoint=name)
     try:
-        found = read_checkpoint(place)
+        checkpoint = read_checkpoint(place)
     except StorageFault as error:
         raise CheckpointFailed(
             f"{place} is not a checkpoint; nothing was removed", path=str(place)
         ) from error
-    if not found.taken:
+    if not checkpoint.taken:
         raise CheckpointFailed(
             f"{place} was opened as a repository and may have events of its own; nothing was removed: "
             "remove the directory yourself if they are not needed",
@@ -257,7 +257,7 @@ def remove_checkpoint(checkpoints: Path, name: str) -> CheckpointInfo:
             shutil.rmtree(gone, ignore_errors=True)
         finally:
             os.close(lock)
-    return found
+    return checkpoint
 
 
 def read_checkpoint(path: Path) -> CheckpointInfo:

@@ -97,9 +97,9 @@ class DataDirectory:
         """The recorded corruption, one line per finding, or ""."""
         return (self.path / _DAMAGED).read_text(errors="replace") if self.is_suspect else ""
 
-    def suspect(self, found: str) -> None:
+    def suspect(self, corruption: str) -> None:
         """Durably record that a corrupt block was found."""
-        write_durably(self.path / _DAMAGED, f"{self.suspicion}{found}\n".encode())
+        write_durably(self.path / _DAMAGED, f"{self.suspicion}{corruption}\n".encode())
 
     def warn(self, copy: Path) -> None:
         """Copy the corruption record to a copy of the database, which has the same corrupt blocks."""
@@ -164,11 +164,11 @@ def claim_directory(
             _refuse_foreign_files(path, names - {RESTORING})
         lock = take_lock(path)
         try:
-            found = read_format(path)
-            if found is not None:
-                _refuse_checkpoint(path, found)
-                _check_owner(path, found, cluster_id, node_id, partitions)
-                return DataDirectory(path, lock, found, is_new=False)
+            format = read_format(path)
+            if format is not None:
+                _refuse_checkpoint(path, format)
+                _check_owner(path, format, cluster_id, node_id, partitions)
+                return DataDirectory(path, lock, format, is_new=False)
             made = Format(
                 cluster_id,
                 node_id,
@@ -199,9 +199,9 @@ def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
             )
         lock = _share_lock(path) if read_only else take_lock(path)
         try:
-            found = read_format(path)  # read it again under the lock
-            assert found is not None, f"{path / FORMAT} vanished"
-            return DataDirectory(path, lock, found, is_new=False)
+            format = read_format(path)  # read it again under the lock
+            assert format is not None, f"{path / FORMAT} vanished"
+            return DataDirectory(path, lock, format, is_new=False)
         except BaseException:
             if lock is not None:
                 os.close(lock)
@@ -238,11 +238,11 @@ def _refuse_unfinished(path: Path) -> None:
         )
 
 
-def _refuse_checkpoint(path: Path, found: Format) -> None:
-    if found.checkpoint is not None:
+def _refuse_checkpoint(path: Path, format: Format) -> None:
+    if format.checkpoint is not None:
         raise ForeignDirectory(
-            f"{path} is a checkpoint of {found.source}, taken {found.checkpoint.taken}: it lacks the votes"
-            " and acknowledgements that were given later, so a node that started from it could lose"
+            f"{path} is a checkpoint of {format.source}, taken {format.checkpoint.taken}: it lacks the"
+            " votes and acknowledgements that were given later, so a node that started from it could lose"
             " acknowledged events. Give the node its own directory back, or keep it stopped: its peers hold"
             " the events. To read the checkpoint, open it as a repository:"
             f' open_repository("rocksdb://{path.absolute()}")',
@@ -313,11 +313,11 @@ def _in_use(path: Path, lock: int) -> DirectoryInUse:
     return DirectoryInUse(f"{path} is {where}", path=str(path), pid=holder)
 
 
-def _check_owner(path: Path, found: Format, cluster_id: str, node_id: str, partitions: int) -> None:
+def _check_owner(path: Path, format: Format, cluster_id: str, node_id: str, partitions: int) -> None:
     for what, theirs, ours in (
-        ("cluster", found.cluster_id, cluster_id),
-        ("node", found.node_id, node_id),
-        ("partition count", found.partitions, partitions),
+        ("cluster", format.cluster_id, cluster_id),
+        ("node", format.node_id, node_id),
+        ("partition count", format.partitions, partitions),
     ):
         if theirs != ours:
             raise ForeignDirectory(
@@ -345,7 +345,7 @@ def check_empty(paths: Sequence[Path], cluster_id: str) -> None:
             names[path] = {entry.name for entry in path.iterdir()} if path.exists() else set()
     left = [path for path in paths if RESTORING in names[path]]
     for path in paths:
-        if path in left or not (found := sorted(names[path] - HARMLESS)):
+        if path in left or not (contents := sorted(names[path] - HARMLESS)):
             continue
         made = read_format(path) if left else None
         if made is not None and made.cluster_id == cluster_id:  # the markers are removed one by one
@@ -356,7 +356,7 @@ def check_empty(paths: Sequence[Path], cluster_id: str) -> None:
                 path=str(path),
             )
         raise ForeignDirectory(
-            f"{path} is not empty (it holds {found[0]!r}); restore into an empty or new directory."
+            f"{path} is not empty (it holds {contents[0]!r}); restore into an empty or new directory."
             " Nothing was changed",
             path=str(path),
         )

@@ -235,20 +235,20 @@ def _parts(
 ) -> tuple[list[Part], list[tuple[Chunk, ...]]]:
     """The parts of the append at a position, and their chunks. A part may have lost its first events or
     all of them, and a filler stands for what is forgotten."""
-    found: list[tuple[int, Part, tuple[Chunk, ...]]] = []
+    rebuilt: list[tuple[int, Part, tuple[Chunk, ...]]] = []
     kept = {event.position: event for event in events}
     for at, stream, version, count, first_id, number, types in deleted:
         part = Part(stream, version, count, first_id, number, tuple(dict.fromkeys(types or ())), ())
-        rest = [kept.pop(one) for one in range(at, at + count) if one in kept]
+        rest = [kept.pop(other) for other in range(at, at + count) if other in kept]
         is_complete = bool(rest) and rest[-1].version == part.last_version  # `events` may be cut off
-        found.append((at, part, pack_events(rest, compress=False) if is_complete else ()))
-    for _, some in groupby(kept.values(), lambda event: (event.stream, event.position - event.version)):
-        run = list(some)
+        rebuilt.append((at, part, pack_events(rest, compress=False) if is_complete else ()))
+    for _, group in groupby(kept.values(), lambda event: (event.stream, event.position - event.version)):
+        run = list(group)
         part = Part(run[0].stream, run[0].version, len(run), run[0].id, run[0].tag_number, (), ())
-        found.append((run[0].position, part, pack_events(run, compress=False)))
+        rebuilt.append((run[0].position, part, pack_events(run, compress=False)))
     parts: list[Part] = []
     content: list[tuple[Chunk, ...]] = []
-    for at, part, chunks in sorted(found, key=lambda one: one[0]):
+    for at, part, chunks in sorted(rebuilt, key=lambda other: other[0]):
         parts += [filler(at - position), part] if at > position else [part]
         content += [(), chunks] if at > position else [chunks]
         position = at + part.count

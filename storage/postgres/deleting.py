@@ -189,11 +189,15 @@ async def records(connection: Any, streams: Sequence[tuple[int, str]]) -> list[R
 
 async def apply(connection: Any, changes: Sequence[Change]) -> None:
     """Delete and erase the rows of events."""
-    deleted = [one.deleted for one in changes if one.after.first_version > one.before.state.first_version]
+    deleted = [
+        change.deleted
+        for change in changes
+        if change.after.first_version > change.before.state.first_version
+    ]
     erased = [
-        (one.stream, *versions)
-        for one in changes
-        for versions in set(one.after.erased).difference(one.before.state.erased)
+        (change.stream, *versions)
+        for change in changes
+        for versions in set(change.after.erased).difference(change.before.state.erased)
     ]
     for statement, ranges in ((_DELETE, deleted), (_ERASE, erased)):
         if ranges:

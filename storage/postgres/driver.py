@@ -116,21 +116,21 @@ async def dial(
     for server in list(target.servers):
         try:
             async with asyncio.timeout(target.number("connect_timeout")):
-                found = await _dial_server(target, server, settings, writable, options)
+                dialled = await _dial_server(target, server, settings, writable, options)
         except Unavailable as error:
             failures.append(error)
         except ValueError as error:  # an invalid sslmode, a certificate that does not verify
             failures.append(
-                StorageFault(f"the connection string of {target.shown} cannot be used: {error}")
+                StorageFault(f"the connection string of {target.description} cannot be used: {error}")
             )
         except connection_errors() as error:
             failures.append(explain(error, target))
         else:
             target.servers.sort(key=lambda other: other != server)
-            return found
+            return dialled
     # The failure is permanent only if it is so for every server.
-    kind = next((one for one in failures if isinstance(one, Unavailable)), failures[0])
-    raise type(kind)("; ".join(dict.fromkeys(one.message for one in failures)))
+    kind = next((failure for failure in failures if isinstance(failure, Unavailable)), failures[0])
+    raise type(kind)("; ".join(dict.fromkeys(failure.message for failure in failures)))
 
 
 async def _dial_server(
@@ -139,7 +139,9 @@ async def _dial_server(
     connection = await _open(target, server, options)
     try:
         if writable and not await holds(connection, IS_WRITABLE):
-            raise Unavailable(f"{target.shown}: the server is a standby or read-only; nothing happened")
+            raise Unavailable(
+                f"{target.description}: the server is a standby or read-only; nothing happened"
+            )
         # A pooler announces a process id of its own.
         is_pooled = not await holds(connection, f"pg_backend_pid() = {connection.get_server_pid()}")
         if settings and not is_pooled:
@@ -200,8 +202,8 @@ async def _require_own_session(connection: Any, target: Target) -> None:
         for _ in range(4):
             if await holds(other, ours) or not all([await holds(connection, ours) for _ in range(2)]):
                 raise StorageFault(
-                    f"{target.shown}: a connection pooler shares sessions between clients, so a node cannot"
-                    " lock its schema; connect directly, or set pool_mode = session"
+                    f"{target.description}: a connection pooler shares sessions between clients, so a node"
+                    " cannot lock its schema; connect directly, or set pool_mode = session"
                 )
     finally:
         other.terminate()

@@ -78,7 +78,7 @@ def is_full(error: BaseException) -> bool:
 def explain(error: BaseException, target: Target) -> AllsourceError:
     """Translate the error of an operation that definitely had no effect."""
     asyncpg = driver()
-    where, reason = target.shown, str(error) or type(error).__name__
+    where, reason = target.description, str(error) or type(error).__name__
     if isinstance(error, TimeoutError) and not str(error):
         reason = "no response in time"
     if is_full(error):

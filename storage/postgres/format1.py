@@ -58,9 +58,9 @@ _RENAME = """
 """
 
 
-async def alter_schema(connection: Any, shown: str) -> Progress:
-    """Lock out other processes and change the tables. `shown` names the schema in the log."""
-    progress = Progress(shown, await connection.fetchval(_WORK), "rows")
+async def alter_schema(connection: Any, description: str) -> Progress:
+    """Lock out other processes and change the tables. `description` names the schema in the log."""
+    progress = Progress(description, await connection.fetchval(_WORK), "rows")
     await connection.execute(_BEGIN)
     script = resources.files("allsource.storage.postgres") / "format1.sql"
     await connection.execute(script.read_text(encoding="utf-8"))

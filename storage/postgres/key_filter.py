@@ -80,4 +80,4 @@ class KeyFilter:
         if stored is None:
             return True
         number = hash((partition, key))
-        return number in stored or any(number in one for one in self._since)
+        return number in stored or any(number in newer for newer in self._since)

@@ -153,6 +153,8 @@ class LogCopy:
         for log_id, first, last in ranges:
             if last == INDEX_MAX:
                 ends[log_id] = min(first, ends.get(log_id, first))
-        ranges = [one for one in ranges if one[2] < INDEX_MAX] + [(*end, INDEX_MAX) for end in ends.items()]
+        ranges = [span for span in ranges if span[2] < INDEX_MAX] + [
+            (*end, INDEX_MAX) for end in ends.items()
+        ]
         for statement in _CATCH_UP if ranges else ():
             await connection.execute(statement, *zip(*ranges, strict=True))

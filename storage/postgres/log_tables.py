@@ -225,11 +225,11 @@ async def entries_at(connection: Any, log_id: int, indexes: Sequence[int]) -> di
 
 async def index_of_position(connection: Any, log_id: int, position: int, bound: int) -> int | None:
     """The newest entry with events that begins at or before this position."""
-    found: int | None = await connection.fetchval(_POSITION, log_id, position, bound)
-    return found
+    index: int | None = await connection.fetchval(_POSITION, log_id, position, bound)
+    return index
 
 
 async def meta(connection: Any, name: str) -> bytes | None:
     """The value of `Storage.put_meta`."""
-    found: bytes | None = await connection.fetchval("SELECT value FROM meta WHERE name = $1", name)
-    return found
+    value: bytes | None = await connection.fetchval("SELECT value FROM meta WHERE name = $1", name)
+    return value

@@ -96,12 +96,12 @@ class SchemaOwner:
 def migrations() -> list[Migration]:
     """All migrations of this version of allsource, oldest first."""
     folder = resources.files("allsource.storage.postgres") / "migrations"
-    found = []
+    steps = []
     for file in folder.iterdir():
         number, _, name = file.name.removesuffix(".sql").partition("_")
         if file.name.endswith(".sql"):
-            found.append(Migration(int(number), name, file.read_text(encoding="utf-8")))
-    return sorted(found, key=lambda migration: migration.version)
+            steps.append(Migration(int(number), name, file.read_text(encoding="utf-8")))
+    return sorted(steps, key=lambda migration: migration.version)
 
 
 async def prepare(
@@ -130,7 +130,7 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
             _check_owner(owner, target, wanted)
             if wanted.kind == NODE:
                 await take_schema(connection, target, lock_timeout_s)
-            progress = await format1.alter_schema(connection, target.shown)
+            progress = await format1.alter_schema(connection, target.description)
         await connection.execute(f"SET LOCAL allsource.partitions = {wanted.partitions:d}")
         await _migrate(connection, DELETION_VERSION - 1)
         if progress is not None:
@@ -153,13 +153,13 @@ async def take_schema(connection: Any, target: Target, timeout_s: float) -> None
         if loop.time() > deadline:
             if not await connection.fetchval(_HOLDER_IS_ACTIVE, target.schema):
                 raise DirectoryInUse(
-                    f"{target.shown} is in use by another process, which is silent. If it is gone,"
+                    f"{target.description} is in use by another process, which is silent. If it is gone,"
                     " the server soon releases its lock; start this node again",
                     schema=target.schema,
                     temporary=True,
                 )
             raise DirectoryInUse(
-                f"{target.shown} is in use by another process; stop it, or give this node another"
+                f"{target.description} is in use by another process; stop it, or give this node another"
                 " id or schema (?schema=NAME)",
                 schema=target.schema,
             )
@@ -177,25 +177,25 @@ async def _check_server(connection: Any, target: Target) -> None:
     major = connection.get_server_version().major
     if major < SERVER_VERSION_MIN:
         raise StorageFault(
-            f"{target.shown}: PostgreSQL {major} is too old; use {SERVER_VERSION_MIN} or later"
+            f"{target.description}: PostgreSQL {major} is too old; use {SERVER_VERSION_MIN} or later"
         )
     encoding = await connection.fetchval("SHOW server_encoding")
     if encoding != "UTF8":
         raise StorageFault(
-            f"{target.shown}: the database is encoded in {encoding}; it must be UTF8. Create one"
+            f"{target.description}: the database is encoded in {encoding}; it must be UTF8. Create one"
             " with: CREATE DATABASE name ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"
         )
 
 
 async def _make_schema(connection: Any, target: Target) -> None:
-    found = await connection.fetchrow(_SCHEMA, target.schema)
-    if found is None:
+    schema_row = await connection.fetchrow(_SCHEMA, target.schema)
+    if schema_row is None:
         await connection.execute(f"CREATE SCHEMA {quoted(target.schema)}")
-    elif not found["usable"]:
+    elif not schema_row["usable"]:
         raise await _not_permitted(connection, target, "permission denied for the schema")
-    elif found["relation"] is not None and await schema_version(connection) == 0:
+    elif schema_row["relation"] is not None and await schema_version(connection) == 0:
         raise ForeignDirectory(
-            f"{target.shown} is not empty and not allsource's (it holds {found['relation']!r});"
+            f"{target.description} is not empty and not allsource's (it holds {schema_row['relation']!r});"
             " name another schema in the URL: ?schema=NAME",
             schema=target.schema,
         )
@@ -203,12 +203,12 @@ async def _make_schema(connection: Any, target: Target) -> None:
 
 async def _not_permitted(connection: Any, target: Target, reason: str) -> StorageFault:
     """The error for a missing privilege, with the SQL that grants it."""
-    found = await connection.fetchrow(_SCHEMA, target.schema)
+    schema_row = await connection.fetchrow(_SCHEMA, target.schema)
     schema, role = quoted(target.schema), quoted(await connection.fetchval("SELECT current_user"))
     advice = "Have an administrator run"
-    if found is None:
+    if schema_row is None:
         sql = f"CREATE SCHEMA {schema} AUTHORIZATION {role};"
-    elif found["relation"] is None:
+    elif schema_row["relation"] is None:
         sql = f"GRANT USAGE, CREATE ON SCHEMA {schema} TO {role};"
     else:
         advice = "Only the owner of the tables can migrate them. To use them, have the owner run"
@@ -216,7 +216,7 @@ async def _not_permitted(connection: Any, target: Target, reason: str) -> Storag
             f"GRANT USAGE ON SCHEMA {schema} TO {role};"
             f" GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role};"
         )
-    return StorageFault(f"{target.shown}: {reason}. {advice}: {sql}", sql=sql)
+    return StorageFault(f"{target.description}: {reason}. {advice}: {sql}", sql=sql)
 
 
 async def _log_format(connection: Any, target: Target) -> int:
@@ -224,7 +224,7 @@ async def _log_format(connection: Any, target: Target) -> int:
     applied, known = await schema_version(connection), migrations()[-1].version
     if applied > known:
         raise FormatTooNew(
-            f"{target.shown} is at version {applied}, this version of allsource reads up to"
+            f"{target.description} is at version {applied}, this version of allsource reads up to"
             f" {known}; start the newer version that made it",
             found=applied,
             supported=known,
@@ -232,15 +232,15 @@ async def _log_format(connection: Any, target: Target) -> int:
     if applied == 0:
         return FORMAT
     has_column = await connection.fetchval(_HAS_FORMAT_COLUMN)
-    found: int = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
-    if found > FORMAT_WITH_DELETIONS:
+    log_format: int = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
+    if log_format > FORMAT_WITH_DELETIONS:
         raise FormatTooNew(
-            f"{target.shown} has log format {found}, this version of allsource reads up to"
+            f"{target.description} has log format {log_format}, this version of allsource reads up to"
             f" {FORMAT_WITH_DELETIONS}; start the newer version that made it",
-            found=found,
+            found=log_format,
             supported=FORMAT_WITH_DELETIONS,
         )
-    return found
+    return log_format
 
 
 async def allow_deletions(connection: Any, target: Target) -> None:
@@ -253,8 +253,8 @@ async def allow_deletions(connection: Any, target: Target) -> None:
         return
     if not await connection.fetchval(_IS_OWNER):
         raise StorageFault(
-            f"{target.shown}: the first deletion migrates the schema, which only the owner of its tables"
-            " can do; nothing was removed. Delete once as that role"
+            f"{target.description}: the first deletion migrates the schema, which only the owner of its"
+            " tables can do; nothing was removed. Delete once as that role"
         )
     # Appends wait for this lock, and this transaction must not keep them waiting for a long query.
     await connection.execute("SET LOCAL lock_timeout = '2s'; LOCK TABLE partitions IN EXCLUSIVE MODE")
@@ -276,7 +276,7 @@ async def _keep_deleted_types(connection: Any, target: Target) -> None:
         _log.warning(
             "%s works, but does not compare the types in a retry of deleted events until the owner of its"
             " tables opens it (%s)",
-            target.shown,
+            target.description,
             error,
         )
 
@@ -290,7 +290,7 @@ async def update_views(connection: Any, target: Target) -> bool:
         _log.warning(
             "the views of %s count deleted events as missing until the owner of its tables can migrate"
             " it (%s)",
-            target.shown,
+            target.description,
             "this role is not the owner" if isinstance(error, StorageFault) else error,
         )
         return False
@@ -336,7 +336,7 @@ async def _revise(connection: Any, target: Target) -> None:
     except _postponing() as error:
         _log.warning(
             "%s works, but keeps slower lookups until the owner of its tables opens it (%s)",
-            target.shown,
+            target.description,
             error,
         )
 
@@ -382,11 +382,11 @@ def _check_owner(row: Any, target: Target, wanted: SchemaOwner) -> None:
         ("cluster_id", "cluster"),
         ("node_id", "node"),
     ):
-        found, ours = row[column], getattr(wanted, column)
-        if found != ours:
+        stored, ours = row[column], getattr(wanted, column)
+        if stored != ours:
             raise ForeignDirectory(
-                f"{target.shown} belongs to {what} {found!r}, not {ours!r};"
+                f"{target.description} belongs to {what} {stored!r}, not {ours!r};"
                 " name another schema (?schema=NAME), or correct the configuration",
-                found=found,
+                found=stored,
                 expected=ours,
             )

@@ -95,7 +95,7 @@ class PartitionLayer(MemoryIndexes):
                 self.removed.setdefault((index, row[0]), set()).add(row)
 
     def _offset(self, index: int) -> int:
-        return bisect_left(self.rewritten, index, key=lambda one: one.entry.index)
+        return bisect_left(self.rewritten, index, key=lambda new: new.entry.index)
 
     def replacement(self, index: int) -> Entry | None:
         """The rewritten entry that stands for `index`, None if this layer has none."""
@@ -130,10 +130,10 @@ class Layer:
 
     def of(self, partition: int) -> PartitionLayer:
         """The partition's mutable part of this layer."""
-        found = self.partitions.get(partition)
-        if found is None:
-            found = self.partitions[partition] = PartitionLayer()
-        return found
+        share = self.partitions.get(partition)
+        if share is None:
+            share = self.partitions[partition] = PartitionLayer()
+        return share
 
 
 class Overlay:
@@ -167,8 +167,8 @@ class Overlay:
     def index_of_position(self, position: int) -> int | None:
         """The index of the entry that holds a position, None if only the database can know."""
         for share, bound in self._shares:
-            at = bisect_right(share.rewritten, position, key=lambda one: one.entry.first_position)
-            rewritten = [one.entry for one in share.rewritten[at - 1 : at]]
+            at = bisect_right(share.rewritten, position, key=lambda new: new.entry.first_position)
+            rewritten = [new.entry for new in share.rewritten[at - 1 : at]]
             for entry in chain(rewritten, reversed(share.entries)):
                 if entry.index < bound and entry.first_position <= position < entry.next_position:
                     return entry.index
@@ -265,7 +265,7 @@ def page(
 ) -> list[Slice]:
     """The result of `Storage.slices`, from the slice that holds version or number `start`.
 
-    `above` holds the slices in the layers, ascending. `stored(most)` queries the database for the others.
+    `above` holds the slices in the layers, ascending. `stored(limit)` queries the database for the others.
     """
     if forward:
         newer = [piece for piece in above if piece[0] + piece.count > start]

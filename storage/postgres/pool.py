@@ -209,8 +209,8 @@ class Pool:
                     _waiting.reset(token)
         except TimeoutError as error:
             raise Overloaded(
-                f"{self._target.shown}: no connection became free within {self._acquire_timeout_s:g} s;"
-                f" the pool has {self._size}"
+                f"{self._target.description}: no connection became free within {self._acquire_timeout_s:g}"
+                f" s; the pool has {self._size}"
             ) from error
         except connection_errors() as error:
             raise explain(error, self._target) from error
@@ -269,8 +269,8 @@ class Pool:
             if is_lost(error):
                 _drop(connection)  # it may still be in the transaction, and the pool does not check
                 raise OutcomeUnknown(
-                    f"the connection to {self._target.shown} was lost during a commit ({error!r}); retry"
-                    " with the same event ids"
+                    f"the connection to {self._target.description} was lost during a commit ({error!r});"
+                    " retry with the same event ids"
                 ) from error
             await _roll_back(connection)
             raise

@@ -120,8 +120,8 @@ class Projection:
                 least, deadline = left, loop.time() + purging.PATIENCE_S
             if loop.time() > deadline:
                 raise Overloaded(
-                    f"{self._target.shown}: the copy to the table `events` is stuck, so that table may"
-                    " still hold deleted events"
+                    f"{self._target.description}: the copy to the table `events` is stuck, so that table"
+                    " may still hold deleted events"
                 )
             await asyncio.sleep(purging.POLL_S)
 
@@ -255,14 +255,14 @@ async def _rejection(write: Awaitable[None]) -> str | None:
 
 
 def _deletions(entries: Sequence[Entry]) -> _Deletions:
-    found: _Deletions = {}
+    deletions: _Deletions = {}
     for entry in entries:
-        for placed in entry.placed() if entry.needs_deletions else ():
-            if placed.part.chunks and placed.part.stream.startswith(DELETIONS):
-                command, state = record_in(entry.chunks(placed)[0])
-                record = deleting.Record(placed.first_position, state)
-                found.setdefault((entry.partition, command.stream), []).append(record)
-    return found
+        for placed_part in entry.placed() if entry.needs_deletions else ():
+            if placed_part.part.chunks and placed_part.part.stream.startswith(DELETIONS):
+                command, state = record_in(entry.chunks(placed_part)[0])
+                record = deleting.Record(placed_part.first_position, state)
+                deletions.setdefault((entry.partition, command.stream), []).append(record)
+    return deletions
 
 
 def _recordings(entries: Sequence[Entry]) -> Iterator[Recording]:
@@ -271,13 +271,15 @@ def _recordings(entries: Sequence[Entry]) -> Iterator[Recording]:
     recording = Recording()
     for entry in entries:
         partition, timestamp_us, position = entry.partition, entry.timestamp_us, entry.first_position
-        placed = iter(entry.placed())
+        placed_parts = iter(entry.placed())
         for append in entry.appends:
             parts, ids = append.parts, recording.first_ids
             if recording.size >= BYTES_MAX or any((partition, part.first_id) in ids for part in parts):
                 yield recording
                 recording = Recording()
-            content = [(part, entry.chunks(place)) for part, place in zip(parts, placed, strict=False)]
+            content = [
+                (part, entry.chunks(place)) for part, place in zip(parts, placed_parts, strict=False)
+            ]
             recording.add(partition, content, append.marks, position, timestamp_us)
             position += sum([part.count for part in parts])
         recording.end(partition, entry.next_position - 1, timestamp_us, entry.index)

@@ -51,8 +51,8 @@ async def check_may_purge(connection: Any, target: Target) -> None:
     """Raise `StorageFault` unless this role may rewrite the tables. VACUUM would only skip them."""
     if not await connection.fetchval(_OWNS, _events(target)):
         raise StorageFault(
-            f"{target.shown}: the deleted rows are gone, but only the owner of the tables can remove their"
-            " bytes from the files; scavenge as that role"
+            f"{target.description}: the deleted rows are gone, but only the owner of the tables can remove"
+            " their bytes from the files; scavenge as that role"
         )
 
 
@@ -79,8 +79,8 @@ async def _outlast_transactions(connection: Any, target: Target) -> None:
     while holder := await connection.fetchval(_OLDER, xid) or await connection.fetchval(_OLDER, xid):
         if loop.time() > deadline:
             raise Overloaded(
-                f"{target.shown}: {holder} can still see deleted rows, so their bytes stay in the files;"
-                " scavenge again when it has ended"
+                f"{target.description}: {holder} can still see deleted rows, so their bytes stay in the"
+                " files; scavenge again when it has ended"
             )
         await asyncio.sleep(POLL_S)
 
@@ -96,7 +96,7 @@ async def _rewrite(connection: Any, target: Target, table: str, skips_locked: bo
                 return
         if loop.time() > deadline:
             raise Overloaded(
-                f"{target.shown}: other sessions keep using {table}, so deleted bytes stay in its files;"
-                " scavenge again when their queries have ended"
+                f"{target.description}: other sessions keep using {table}, so deleted bytes stay in its"
+                " files; scavenge again when their queries have ended"
             )
         await asyncio.sleep(max(POLL_S, loop.time() - began))  # let the sessions that queued catch up

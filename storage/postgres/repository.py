@@ -196,7 +196,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             except LostRace as error:
                 if left == 0:
                     raise Overloaded(
-                        f"{self.target.shown}: its streams are being changed by hand, without the"
+                        f"{self.target.description}: its streams are being changed by hand, without the"
                         " partition lock; try again"
                     ) from error
             except connection_errors() as error:
@@ -394,9 +394,9 @@ class _Where:
         if until_us:
             self.add(f"{column} <= {last_until(key, column, '<= {}')}", as_datetime(until_us))
 
-    def limit(self, most: int) -> str:
+    def limit(self, count: int) -> str:
         """A page's size."""
-        return f"LIMIT {self.bind(most)}"
+        return f"LIMIT {self.bind(count)}"
 
     def __str__(self) -> str:
         return "WHERE " + " AND ".join(self._conditions)

@@ -188,7 +188,9 @@ class Planner:
 
     async def expired(self, run: Run) -> AsyncIterator[tuple[Stream, int]]:
         """Yield each stream to truncate, with the first version that stays."""
-        self._sizes = {one.prefix: self._sizes.get(one.prefix, {}) for one in run.policies if one.size}
+        self._sizes = {
+            sized.prefix: self._sizes.get(sized.prefix, {}) for sized in run.policies if sized.size
+        }
         for policy in run.policies:
             if policy.age_us or policy.max_count:
                 async for stream in self._streams(policy, run):
@@ -231,11 +233,17 @@ class Planner:
         total = await self._measure(streams, policy.prefix, run)
         if total <= policy.size:
             return []
-        times = min(one.oldest_us for one in streams), max(one.updated_us for one in streams)
+        times = (
+            min(candidate.oldest_us for candidate in streams),
+            max(candidate.updated_us for candidate in streams),
+        )
         if not (run.is_thorough or is_excess_due(total, policy.size, *times, run.now_us)):
             return []
         # Merge the streams by the time of their next event.
-        waiting = [(one.oldest_us, one.partition, one.position, at) for at, one in enumerate(streams)]
+        waiting = [
+            (candidate.oldest_us, candidate.partition, candidate.position, at)
+            for at, candidate in enumerate(streams)
+        ]
         heapq.heapify(waiting)
         pages: dict[int, deque[Any]] = {}
         befores: dict[int, int] = {}
@@ -257,8 +265,8 @@ class Planner:
         if first > stream.version:
             return deque()
         await run.pause()
-        most = min(16 + first - stream.state.first_version, EVENTS_AT_ONCE)
-        rows = await self._fetch(_OLDEST, stream.name, first, stream.version, most)
+        limit = min(16 + first - stream.state.first_version, EVENTS_AT_ONCE)
+        rows = await self._fetch(_OLDEST, stream.name, first, stream.version, limit)
         if not rows or rows[0][0] != first:  # the measured total is too high now
             raise Overtaken
         return deque(rows)
@@ -274,14 +282,16 @@ class Planner:
             for low in range(measured + 1, version + 1, EVENTS_AT_ONCE):
                 ranges.append((name, low, min(version, low + EVENTS_AT_ONCE - 1)))
         while ranges:
-            some, count = [], 0
+            batch, count = [], 0
             while ranges and count < EVENTS_AT_ONCE:
-                some.append(ranges.pop())
-                count += some[-1][2] - some[-1][1] + 1
-            for name, size in await self._fetch(_SIZES, *zip(*some, strict=True)):
+                batch.append(ranges.pop())
+                count += batch[-1][2] - batch[-1][1] + 1
+            for name, size in await self._fetch(_SIZES, *zip(*batch, strict=True)):
                 sizes[name] += size
             await run.pause()
-        self._sizes[prefix] = {one.name: (one.state, one.version, sizes[one.name]) for one in streams}
+        self._sizes[prefix] = {
+            stream.name: (stream.state, stream.version, sizes[stream.name]) for stream in streams
+        }
         return sum(sizes.values())
 
 

@@ -169,23 +169,23 @@ class Session:
     async def _read_all_seen(self, connection: Any) -> None:
         try:
             marks = self.has_deletions and await connection.fetchval(f"SELECT count(*) {_DELETION_MARKS}")
-            found = BloomFilter(await connection.fetchval(_SEEN_COUNT) + marks)
+            stored = BloomFilter(await connection.fetchval(_SEEN_COUNT) + marks)
             async with connection.transaction():
                 if marks:
                     names = connection.cursor(f"SELECT partition_id, name {_DELETION_MARKS}", prefetch=1000)
                     async for log_id, name in names:
-                        found.add(hash((partition_of(log_id), name)))
+                        stored.add(hash((partition_of(log_id), name)))
                 async for row in connection.cursor(_SEEN, prefetch=1000):
                     log_id, stream, version, first_id, tag, number = row
                     partition = partition_of(log_id)
-                    found.add(hash((partition, first_id)))
+                    stored.add(hash((partition, first_id)))
                     if version == 1:
-                        found.add(hash((partition, stream)))
+                        stored.add(hash((partition, stream)))
                     if number == 1:
-                        found.add(hash((partition, tag_key(tag))))
+                        stored.add(hash((partition, tag_key(tag))))
         finally:
             connection.terminate()
-        self.seen.complete(found)
+        self.seen.complete(stored)
 
     @property
     def outage(self) -> str | None:
@@ -194,18 +194,18 @@ class Session:
 
     # -- reading
 
-    def ask(self, question: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **named: Any) -> T:
-        """What `question(connection, ...)` returns."""
+    def query(self, read: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **named: Any) -> T:
+        """What `read(connection, ...)` returns."""
         self.reads += 1
-        return self._call(self._answer(lambda connection: question(connection, *arguments, **named)))
+        return self._call(self._query(lambda connection: read(connection, *arguments, **named)))
 
-    def ask_log(
-        self, question: Callable[..., Coroutine[Any, Any, T]], partition: int, *arguments: Any, **named: Any
+    def query_log(
+        self, read: Callable[..., Coroutine[Any, Any, T]], partition: int, *arguments: Any, **named: Any
     ) -> T:
-        """Like `ask`, but passes the partition's current log id first."""
-        return self.ask(question, self._log_ids[partition], *arguments, **named)
+        """Like `query`, but passes the partition's current log id first."""
+        return self.query(read, self._log_ids[partition], *arguments, **named)
 
-    async def _answer(self, question: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    async def _query(self, read: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + READ_GRACE_S
         while True:
@@ -216,9 +216,9 @@ class Session:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     if self._reader is None or self._reader.is_closed():
                         self._reader = await self._connect()
-                    return await question(self._reader)
+                    return await read(self._reader)
             except all_errors() as error:
-                if not self._may_pass(error):
+                if not self._is_temporary(error):
                     raise
                 if self._reader is not None:
                     self._reader.terminate()
@@ -241,7 +241,7 @@ class Session:
         finally:
             self._unreadable = None
 
-    def _may_pass(self, error: BaseException) -> bool:
+    def _is_temporary(self, error: BaseException) -> bool:
         known = error if isinstance(error, AllsourceError) else explain(error, self.target)
         return isinstance(known, Unavailable)
 
@@ -301,7 +301,7 @@ class Session:
                             full = f"the disk of the PostgreSQL server is full ({error})"
                             self.full = full if is_full(error) else None
                             return False
-                        if not self._may_pass(error):
+                        if not self._is_temporary(error):
                             raise
                         why = str(error) or why
                     else:

@@ -176,7 +176,7 @@ class PostgresStorage:
                 layer.of(partition).rewrite(Rewritten(entry, _opens_term(log, entry)), removed)
                 layer.rewritten_size += entry.memory_bytes + _ROW_BYTES * sum(map(len, removed))
                 for cache in (self._recent, self._read):
-                    cache.drop([(partition, one.index) for one in old])
+                    cache.drop([(partition, obsolete.index) for obsolete in old])
                 self._allow_deletions()
             layer.meta.update(meta)
             self._meta.update(meta)
@@ -284,7 +284,7 @@ class PostgresStorage:
                 self._session.flush(layer)
             except Exception as error:
                 self._fault = StorageFault(
-                    f"{self.target.shown}: a sync failed ({error}), and whether it was committed is"
+                    f"{self.target.description}: a sync failed ({error}), and whether it was committed is"
                     " unknown; the process must exit"
                 )
                 raise self._fault from error
@@ -326,20 +326,20 @@ class PostgresStorage:
     # -- startup
 
     def load(self, partition: int) -> PartitionState:
-        return self._log(partition).checked_copy(self.target.shown)
+        return self._log(partition).checked_copy(self.target.description)
 
     # -- the log
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
         last = min(last, self._log(partition).last_index)
-        found: list[Entry] = []
+        entries: list[Entry] = []
         size = 0
         for entry in self._ascending(partition, first, last, bytes_max):
             size += len(entry.record)
-            if found and size > bytes_max:
+            if entries and size > bytes_max:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     def _ascending(self, partition: int, first: int, last: int, bytes_max: int) -> Iterator[Entry]:
         overlay, recent, index = self._overlay(partition), self._recent, first
@@ -351,7 +351,7 @@ class PostgresStorage:
                     rows.popleft()
                 if not rows:
                     stop = min(last, overlay.bound - 1)
-                    rows += self._session.ask_log(log_tables.entries, partition, index, stop, bytes_max)
+                    rows += self._session.query_log(log_tables.entries, partition, index, stop, bytes_max)
                 entry = self._decoded(partition, index, rows.popleft() if rows else None)
             yield entry
             index = entry.index + 1
@@ -369,18 +369,18 @@ class PostgresStorage:
 
     def _entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
         overlay = self._overlay(partition)
-        found = {
+        by_index = {
             index: entry
             for index in indexes
             if (entry := overlay.entry(index) or self._recent[key := (partition, index)] or self._read[key])
             is not None
         }
-        asked = [index for index in indexes if index not in found]
-        if asked:
-            rows = self._session.ask_log(log_tables.entries_at, partition, asked)
-            for index in asked:
-                found[index] = self._decoded(partition, index, rows.get(index), whole=False)
-        return [found[index] for index in indexes]
+        uncached = [index for index in indexes if index not in by_index]
+        if uncached:
+            rows = self._session.query_log(log_tables.entries_at, partition, uncached)
+            for index in uncached:
+                by_index[index] = self._decoded(partition, index, rows.get(index), whole=False)
+        return [by_index[index] for index in indexes]
 
     def _decoded(
         self, partition: int, wanted: int, row: tuple[int, bytes] | None, *, whole: bool = True
@@ -392,7 +392,7 @@ class PostgresStorage:
         entry = decode_entry(record, whole=whole)
         if entry.index != index or entry.partition != partition:
             raise Corrupt(
-                f"{self.target.shown}: expected entry {partition}/{index}, found entry"
+                f"{self.target.description}: expected entry {partition}/{index}, found entry"
                 f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
             )
         if entry.first_index > wanted:
@@ -402,7 +402,7 @@ class PostgresStorage:
 
     def _missing(self, partition: int, index: int) -> Corrupt:
         return Corrupt(
-            f"{self.target.shown}: partition {partition} has no entry {index}, its log ends at"
+            f"{self.target.description}: partition {partition} has no entry {index}, its log ends at"
             f" {self._log(partition).last_index}; {PEERS_GO_ON}"
         )
 
@@ -412,7 +412,9 @@ class PostgresStorage:
         overlay = self._overlay(partition)
         index = overlay.index_of_position(position)
         if index is None:
-            index = self._session.ask_log(log_tables.index_of_position, partition, position, overlay.bound)
+            index = self._session.query_log(
+                log_tables.index_of_position, partition, position, overlay.bound
+            )
         return index
 
     # -- the indexes
@@ -428,7 +430,7 @@ class PostgresStorage:
                 version = newest.first_version + newest.count - 1
                 head = StreamHead(version, newest.index, first.timestamp_us, newest.timestamp_us)
             elif self._seen.may_hold(partition, stream):
-                head = self._session.ask_log(log_indexes.head, partition, stream, overlay.bound)
+                head = self._session.query_log(log_indexes.head, partition, stream, overlay.bound)
             if head is not None:
                 self._heads.put((partition, stream), head)
         return head
@@ -440,7 +442,7 @@ class PostgresStorage:
         overlay = self._overlay(partition)
         place = overlay.place_of_append(first_event_id)
         if place is None:
-            place = self._session.ask_log(
+            place = self._session.query_log(
                 log_indexes.place_of_append, partition, first_event_id, overlay.bound
             )
         return None if place is None or overlay.is_removed(IDS, (first_event_id, *place)) else place
@@ -470,7 +472,7 @@ class PostgresStorage:
         def stored(limit: int) -> list[Any]:
             if not self._seen.may_hold(partition, name if index is SLICES else tag_key(name)):
                 return []
-            rows = self._session.ask_log(
+            rows = self._session.query_log(
                 log_indexes.slices, partition, index, name, start, overlay.bound, forward, limit + removed
             )
             return kept(rows)[:limit]
@@ -485,7 +487,7 @@ class PostgresStorage:
             overlay = self._overlay(partition)
             head = overlay.tag_head(tag)
             if head is None and self._seen.may_hold(partition, tag_key(tag)):
-                head = self._session.ask_log(log_indexes.tag_head, partition, tag, overlay.bound)
+                head = self._session.query_log(log_indexes.tag_head, partition, tag, overlay.bound)
             if head is not None:
                 self._tag_heads.put((partition, tag), head)
         return head
@@ -500,38 +502,38 @@ class PostgresStorage:
         overlay, last = self._overlay(partition), index_max
         while True:
             # A missing mark is not cached, because the caller is usually about to set it.
-            found = overlay.mark(name, last) or self._session.ask_log(
+            move = overlay.mark(name, last) or self._session.query_log(
                 log_indexes.mark, partition, name, min(overlay.bound, last + 1)
             )
-            if found is None or not overlay.is_removed(MARKS, (name, *found[2:], *found[:2])):
+            if move is None or not overlay.is_removed(MARKS, (name, *move[2:], *move[:2])):
                 break
-            last = found.index - 1  # an entry loses its earlier moves together with this one
-        if found is not None and index_max == INDEX_MAX:
-            self._marks.put((partition, name), found)
-        return found
+            last = move.index - 1  # an entry loses its earlier moves together with this one
+        if move is not None and index_max == INDEX_MAX:
+            self._marks.put((partition, name), move)
+        return move
 
     def streams(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
     ) -> list[tuple[str, StreamHead]]:
         self._check_open()
         overlay = self._overlay(partition)
-        found = dict(
-            self._session.ask_log(log_indexes.streams, partition, prefix, after, overlay.bound, limit)
+        heads = dict(
+            self._session.query_log(log_indexes.streams, partition, prefix, after, overlay.bound, limit)
         )
         start = after.encode()
         for stream in overlay.streams():
             if stream.startswith(prefix) and stream.encode() > start:
                 head = self.head(partition, stream)
                 assert head is not None
-                found[stream] = head
-        return sorted(found.items(), key=lambda item: item[0].encode())[:limit]
+                heads[stream] = head
+        return sorted(heads.items(), key=lambda item: item[0].encode())[:limit]
 
     # -- metadata, verification and lifecycle
 
     def get_meta(self, key: str) -> bytes | None:
         self._check_open()
         if key not in self._meta:
-            self._meta.setdefault(key, self._session.ask(log_tables.meta, key))
+            self._meta.setdefault(key, self._session.query(log_tables.meta, key))
         return self._meta[key]
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
@@ -541,7 +543,7 @@ class PostgresStorage:
         stop = min(last, overlay.bound - 1)
         rows = []
         if first <= stop:
-            rows = self._session.ask_log(log_tables.entries, partition, first, stop, bytes_max)
+            rows = self._session.query_log(log_tables.entries, partition, first, stop, bytes_max)
             if not rows:
                 raise self._missing(partition, first)
         after, size = rows[-1][0] + 1 if rows else first, sum([len(record) for _, record in rows])
@@ -565,9 +567,11 @@ class PostgresStorage:
 
         def rows() -> Iterator[tuple[int, bytes]]:
             index, stop = 1, overlay.bound - 1
-            while some := self._session.ask_log(log_tables.entries, partition, index, stop, _AUDIT_BYTES):
-                yield from (row for row in some if row[0] <= stop)
-                index = some[-1][0] + 1
+            while fetched := self._session.query_log(
+                log_tables.entries, partition, index, stop, _AUDIT_BYTES
+            ):
+                yield from (row for row in fetched if row[0] <= stop)
+                index = fetched[-1][0] + 1
             yield from ((entry.index, entry.record) for entry in overlay.entries())
 
         return _rewritten(overlay, rows())
@@ -576,7 +580,7 @@ class PostgresStorage:
         """All rows of one index, for verification."""
         overlay = self._overlay(partition)
         last: Row | None = None
-        while rows := self._session.ask_log(log_indexes.rows, partition, index, overlay.bound, last):
+        while rows := self._session.query_log(log_indexes.rows, partition, index, overlay.bound, last):
             yield from (row for row in rows if not overlay.is_removed(index, row))
             last = rows[-1]
         yield from (row for row in overlay.index_rows(index) if not overlay.is_removed(index, row))
@@ -618,7 +622,7 @@ class PostgresStorage:
         self._check_open()
         log = self._logs.get(partition)
         if log is None:
-            log, last = self._session.ask_log(log_tables.load, partition)
+            log, last = self._session.query_log(log_tables.load, partition)
             log.end_with(self._decoded(partition, last[0], last) if last else None)
             self._logs[partition] = log
         return log

@@ -300,12 +300,12 @@ class Recording:
         moved, ends = self._streams.values(), self._ends.values()
         return [
             list(self._streams),
-            [one.partition for one in moved],
-            [one.before for one in moved],
-            [one.version for one in moved],
-            [one.expected for one in moved],
-            [one.created_us for one in moved],
-            [one.updated_us for one in moved],
+            [move.partition for move in moved],
+            [move.before for move in moved],
+            [move.version for move in moved],
+            [move.expected for move in moved],
+            [move.created_us for move in moved],
+            [move.updated_us for move in moved],
             list(self._ends),
             [end.last_position for end in ends],
             [end.timestamp_us for end in ends],
@@ -360,8 +360,8 @@ def fits_jsonb(text: bytes) -> bool:
 
 def _zeros(text: bytes) -> int:
     """The sum of the exponents. Ten digits of one exceed every limit."""
-    found = _exponents(text)
-    return sum([int(digits[:10]) for digits in found]) if found else 0
+    exponents = _exponents(text)
+    return sum([int(digits[:10]) for digits in exponents]) if exponents else 0
 
 
 def _depth(text: bytes) -> int:

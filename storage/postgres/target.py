@@ -80,7 +80,7 @@ class Target:
         object.__setattr__(self, "servers", _servers(parameters))
 
     @property
-    def shown(self) -> str:
+    def description(self) -> str:
         """A description for messages, without the password."""
         given = self.parameters
         host = given.get("host") or given.get("hostaddr") or "the local server"

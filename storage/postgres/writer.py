@@ -58,7 +58,7 @@ class Writer:
         self._target = target
         self._fsync = fsync
         self._lost = lost
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._backend: tuple[Any, ...] = ()
         """The process id and start time of the server process that took the lock last."""
         self._fault: AllsourceError | None = None
@@ -87,7 +87,9 @@ class Writer:
         if self._fault is not None:
             return self._fault.message
         if self._down is None and (since := self._busy_since) and monotonic() - since > STALLED_S:
-            return f"{self._target.shown}: the server has not responded for {monotonic() - since:.0f} s"
+            return (
+                f"{self._target.description}: the server has not responded for {monotonic() - since:.0f} s"
+            )
         return self._down
 
     def check(self, grace_s: float) -> None:
@@ -128,7 +130,7 @@ class Writer:
     @asynccontextmanager
     async def _using(self, timeout_s: float) -> AsyncIterator[Any]:
         """The connection, which holds the lock. It is given up after any error but a confirmed rollback."""
-        async with self._turn:
+        async with self._lock:
             if self._fault is not None:
                 raise self._fault
             self._busy_since = self._busy_since or monotonic()
@@ -177,21 +179,21 @@ class Writer:
     async def verify(self, connection: Any) -> int:
         """The number of the newest sync in the server behind a new connection. Raises the permanent fault
         unless that server has exactly this process's data."""
-        shown, ours, acknowledged = self._target.shown, self.identity, self.synced
+        schema, ours, acknowledged = self._target.description, self.identity, self.synced
         has_store = await holds(connection, "to_regclass('store') IS NOT NULL")
         replica_id, incarnation, last = await connection.fetchrow(_STORED) if has_store else ("", 0, None)
         written_by, number = map(int, (last or b"0 0").split())
         stored = number if written_by == ours.incarnation else 0
         if replica_id != ours.replica_id:
             self._fault = ForeignDirectory(
-                f"{shown} is no longer the schema that this node opened: it was dropped, or the address"
+                f"{schema} is no longer the schema that this node opened: it was dropped, or the address"
                 " leads to another server; correct that, then start the node again"
             )
         elif incarnation > ours.incarnation:
-            self._fault = DirectoryInUse(f"{shown}: another process has taken this schema over")
+            self._fault = DirectoryInUse(f"{schema}: another process has taken this schema over")
         elif incarnation < ours.incarnation or stored < acknowledged:
             self._fault = ForeignDirectory(
-                f"{shown} has lost writes that it had acknowledged (it has {stored} of this process's"
+                f"{schema} has lost writes that it had acknowledged (it has {stored} of this process's"
                 f" {acknowledged} syncs), as after a failover to an asynchronous standby. Return to the"
                 " server that has them, or replace the node; starting it here accepts the loss",
                 temporary=not self._fsync,  # durability "os" accepts that a crash loses writes

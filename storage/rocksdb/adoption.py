@@ -28,12 +28,12 @@ from allsource.storage.rocksdb.storage import RocksStorage
 def prepare_repository(path: Path, *, cluster_id: str, node_id: str) -> int:
     """Adopt the checkpoint at `path`, if it is one. Returns the partition count of the existing or future
     store at `path`. Raises `StorageFault` or a subclass."""
-    found = read_format(path)
-    if found is None:
+    format = read_format(path)
+    if format is None:
         return PARTITION_COUNT
-    if found.checkpoint is not None:
+    if format.checkpoint is not None:
         _adopt(path, cluster_id, node_id)
-    return found.partitions
+    return format.partitions
 
 
 def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
@@ -44,24 +44,24 @@ def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
             path=str(path),
         )
     directory = claim_existing(path)
-    found = directory.format
-    if found.checkpoint is None:  # another process was faster
+    format = directory.format
+    if format.checkpoint is None:  # another process was faster
         directory.release()
         return
     storage = RocksStorage(directory)
     try:
-        storage.write([_cut(storage, partition) for partition in range(found.partitions + 1)])
+        storage.write([_cut(storage, partition) for partition in range(format.partitions + 1)])
         history = history_id(os.urandom(8))
-        for partition in range(found.partitions):
+        for partition in range(format.partitions):
             storage.write(start_history(storage.load(partition), (), history))
-        storage.become(found.checkpoint.id)
+        storage.become(format.checkpoint.id)
         write_format(
             path,
             replace(
-                found,
+                format,
                 cluster_id=cluster_id,
                 node_id=node_id,
-                replica_id=found.checkpoint.id,
+                replica_id=format.checkpoint.id,
                 created=now_rfc3339(),
                 checkpoint=None,
             ),

@@ -39,8 +39,8 @@ def count_keys(family: Rdict) -> KeyCount | None:
     text = family.property_value("rocksdb.aggregated-table-properties")
     if not text:
         return None
-    found = {name: int(count) for name, count in re.findall(r"# ([a-z ]+)=(\d+)", text)}
-    return KeyCount(found["entries"] - found["deletions"], found["deletions"], found["range deletions"])
+    counts = {name: int(count) for name, count in re.findall(r"# ([a-z ]+)=(\d+)", text)}
+    return KeyCount(counts["entries"] - counts["deletions"], counts["deletions"], counts["range deletions"])
 
 
 def find_holes(events: Rdict, count: KeyCount | None, last_indexes: Mapping[int, int]) -> dict[int, int]:
@@ -50,8 +50,8 @@ def find_holes(events: Rdict, count: KeyCount | None, last_indexes: Mapping[int,
         return {}
     logs = {partition: last for partition, last in last_indexes.items() if last}
     budget = float("inf") if count is not None and count.values < needed else SCAN_BYTES
-    found = {p: _newest_hole(events, p, last, budget / len(logs)) for p, last in logs.items()}
-    return {partition: index for partition, index in found.items() if index}
+    holes = {p: _newest_hole(events, p, last, budget / len(logs)) for p, last in logs.items()}
+    return {partition: index for partition, index in holes.items() if index}
 
 
 def _newest_hole(events: Rdict, partition: int, last: int, budget: float) -> int:

@@ -101,12 +101,12 @@ class Database:
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._family_options = family_options(options)
         try:
-            there = options_on_disk(path, self._family_options)
+            on_disk = options_on_disk(path, self._family_options)
             opened = str(path) if self._links is None else self._links.name
-            self.db = Rdict(opened, database_options(options), there, access_type=access)
+            self.db = Rdict(opened, database_options(options), on_disk, access_type=access)
             self._names = active_names(self.db)
             if not read_only:
-                drop_inactive(self.db, there, self._names)
+                drop_inactive(self.db, on_disk, self._names)
         except Exception as error:
             self._remove_links()
             raise fault_of(error, path, advice=_REPLACE) from error
@@ -161,8 +161,8 @@ class Database:
     def blob_files(self) -> list[BlobFile]:
         """Oldest first. Only `events` has any."""
         listing = self.events.property_value("rocksdb.sstables") or ""
-        found = sorted(tuple(map(int, fields)) for fields in _BLOB_FILE.findall(listing))
-        return [BlobFile(self.path / f"{number:06}.blob", size, garbage) for number, size, garbage in found]
+        files = sorted(tuple(map(int, fields)) for fields in _BLOB_FILE.findall(listing))
+        return [BlobFile(self.path / f"{number:06}.blob", size, garbage) for number, size, garbage in files]
 
     # -- replacing a column family with a copy (`repair`)
 
@@ -263,8 +263,8 @@ def opens_without_indexes(path: Path, options: RocksOptions) -> bool:
     checksum. Changes no file."""
     strict = database_options(options)
     strict.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
-    there = options_on_disk(path, family_options(options))
-    families = {name: there[name] for name in there if role_of(name) in (EVENTS, META)}
+    on_disk = options_on_disk(path, family_options(options))
+    families = {name: on_disk[name] for name in on_disk if role_of(name) in (EVENTS, META)}
     with _link_files(path, ()) as links:
         try:
             Rdict(links, strict, families, access_type=AccessType.read_only(False)).close()

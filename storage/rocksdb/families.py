@@ -39,13 +39,13 @@ def options_on_disk(path: Path, options: Mapping[str, Options]) -> dict[str, Opt
     `options` is keyed by role. Raises `Corrupt` if an existing database lacks a role."""
     if not (path / "CURRENT").exists():
         return dict(options)
-    there = [name for name in Rdict.list_cf(str(path)) if name != _DEFAULT]
-    if missing := sorted(set(COLUMN_FAMILIES) - set(map(role_of, there))):
+    on_disk = [name for name in Rdict.list_cf(str(path)) if name != _DEFAULT]
+    if missing := sorted(set(COLUMN_FAMILIES) - set(map(role_of, on_disk))):
         raise Corrupt(
             f"the MANIFEST in {path} is truncated: it lacks the column family {missing[0]}; {BEGIN_ANEW}",
             path=str(path),
         )
-    return {name: options[role_of(name)] for name in there}
+    return {name: options[role_of(name)] for name in on_disk}
 
 
 def active_names(db: Rdict) -> dict[str, str]:
@@ -58,9 +58,9 @@ def activate(batch: WriteBatch, name: str) -> None:
     batch.put(role_of(name).encode(), name.encode())
 
 
-def drop_inactive(db: Rdict, there: Iterable[str], active: Mapping[str, str]) -> None:
+def drop_inactive(db: Rdict, on_disk: Iterable[str], active: Mapping[str, str]) -> None:
     """Drop the inactive families."""
-    for name in set(there) - set(active.values()):
+    for name in set(on_disk) - set(active.values()):
         db.drop_column_family(name)
 
 

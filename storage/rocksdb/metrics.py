@@ -37,7 +37,7 @@ _OF_THE_CACHE = {
 
 def database_metrics(database: Database) -> dict[str, int]:
     """The metrics by name. Per-family metrics carry a Prometheus `family` label."""
-    found = {
+    metrics = {
         f'rocksdb_{name}{{family="{family}"}}': int(handle.property_value(property) or 0)
         for name, property in _OF_A_FAMILY.items()
         for family, handle in database.families.items()
@@ -45,9 +45,9 @@ def database_metrics(database: Database) -> dict[str, int]:
     # The families share one block cache (not with RocksDB's own, unused default family).
     for handle, properties in ((database.db, _OF_THE_DATABASE), (database.events, _OF_THE_CACHE)):
         for name, property in properties.items():
-            found[f"rocksdb_{name}"] = int(handle.property_value(property) or 0)
-    found["rocksdb_wal_bytes"] = _wal_bytes(database.path)
-    return found
+            metrics[f"rocksdb_{name}"] = int(handle.property_value(property) or 0)
+    metrics["rocksdb_wal_bytes"] = _wal_bytes(database.path)
+    return metrics
 
 
 def _wal_bytes(path: Path) -> int:

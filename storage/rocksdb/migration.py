@@ -125,9 +125,9 @@ def _needed_mib(directory: DataDirectory) -> int:
 
 def _prepare(directory: DataDirectory, stage: Path, options: RocksOptions) -> None:
     """Steps 1 and 2."""
-    found = directory.format
+    format = directory.format
     # A checkpoint is opened for writing only to become a repository.
-    for_cluster = found.cluster_id != STANDALONE and found.checkpoint is None
+    for_cluster = format.cluster_id != STANDALONE and format.checkpoint is None
     if stage.exists():
         shutil.rmtree(stage)
     try:
@@ -138,7 +138,7 @@ def _prepare(directory: DataDirectory, stage: Path, options: RocksOptions) -> No
         raise
     if for_cluster:
         write_durably(directory.path / MIGRATED, b"")
-    write_format(directory.path, replace(found, layout=Layout.SWITCHING))
+    write_format(directory.path, replace(format, layout=Layout.SWITCHING))
 
 
 def _switch(directory: DataDirectory, stage: Path) -> None:
@@ -185,19 +185,19 @@ def _build(
     """
     if not (source.database / "CURRENT").exists() or not source.synced.exists():
         raise Corrupt(f"{source.database} or {source.synced} is missing")
-    found = source.format
+    format = source.format
     with ExitStack() as on_error, ExitStack() as opened:
         target = claim_directory(
-            place, cluster_id=found.cluster_id, node_id=found.node_id, partitions=found.partitions
+            place, cluster_id=format.cluster_id, node_id=format.node_id, partitions=format.partitions
         )
         on_error.callback(target.release)
         old = _OldDatabase(source, place / "source", options, opened)
         new = open_database(target, options)
         opened.callback(new.close)
         subject = str(source.path) if faults is None else f"a temporary copy of {source.path}"
-        progress = Progress(subject, sum(map(old.last_index, range(found.partitions))), "log entries")
+        progress = Progress(subject, sum(map(old.last_index, range(format.partitions))), "log entries")
         writer = _Writer(new.database)
-        for partition in range(found.partitions):
+        for partition in range(format.partitions):
             converter = LogConverter(partition, for_cluster=for_cluster)
             hard = old.hard_state(partition)
             writer.write(PartitionWrite(partition, hard))
@@ -218,7 +218,7 @@ def _build(
         opened.close()
         sync_files(target.database)
         SyncedMark.write(target.synced, new.mark.sequence)
-        target.format = replace(found, layout=Layout.CURRENT)
+        target.format = replace(format, layout=Layout.CURRENT)
         progress.finish()
         on_error.pop_all()
         return target

@@ -89,7 +89,7 @@ class Pressure:
         now = self._clock()
         if now >= self._look_at:
             self._look_at = now + _LOOK_EVERY_S
-            self._look_at_disk(now)
+            self._poll_disk(now)
             self._refusal = self._low_space() or self._stall()
         return self._refusal
 
@@ -100,7 +100,7 @@ class Pressure:
         entries.
         """
         now = self._clock()
-        self._look_at_disk(now)
+        self._poll_disk(now)
         self._free -= size  # an estimate until the next measurement
         if self._free < self._reserve_bytes:
             return f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}"
@@ -108,7 +108,7 @@ class Pressure:
             return f"{self._inodes} inodes are free on the disk of {self._database.path}"
         return None
 
-    def _look_at_disk(self, now: float) -> None:
+    def _poll_disk(self, now: float) -> None:
         if now >= self._disk_at:
             self._disk_at = now + _DISK_EVERY_S
             try:

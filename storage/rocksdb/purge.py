@@ -177,12 +177,12 @@ class Purge:
 
     def _files(self, pattern: str) -> set[Path]:
         """The files that are not empty."""
-        found = set()
+        paths = set()
         for path in self._database.path.glob(pattern):
             with suppress(FileNotFoundError):
                 if path.stat().st_size:
-                    found.add(path)
-        return found
+                    paths.add(path)
+        return paths
 
     def _need(self, size: int) -> int:
         """Return the free space, or raise `DiskFull` if writing `size` bytes might use it up."""

@@ -69,17 +69,19 @@ class Damage:
     def note(self, fault: Corrupt) -> None:
         """Record a corrupt block, and disable compaction of its family, including after a restart."""
         try:
-            found = [
-                one for one in families_with(self._database, fault.message) if one not in self.families
+            damaged = [
+                family
+                for family in families_with(self._database, fault.message)
+                if family not in self.families
             ]
         except DbClosedError:  # found while closing: the next start determines the families
             with suppress(OSError):
                 if fault.message not in self._directory.suspicion:
                     self._directory.suspect(fault.message)
             return
-        if found:
-            self.families += found
-            self._compact(found, "true")
+        if damaged:
+            self.families += damaged
+            self._compact(damaged, "true")
             with suppress(OSError):
                 self._directory.suspect(fault.message)
 
@@ -130,11 +132,11 @@ def rebuild_indexes(
         database.take_copy(sync)
 
 
-def families_with(database: Database, found: str) -> list[str]:
-    """The families that own the files named in `found`, which holds RocksDB's error messages. Returns all
-    families if it names no file."""
-    has_blob = _BLOB.search(found) is not None  # only `events` has them
-    numbers = set(_FILE.findall(found))
+def families_with(database: Database, messages: str) -> list[str]:
+    """The families that own the files named in `messages`, which holds RocksDB's error messages. Returns
+    all families if it names no file."""
+    has_blob = _BLOB.search(messages) is not None  # only `events` has them
+    numbers = set(_FILE.findall(messages))
     if not numbers:
         return [keys.EVENTS] if has_blob else list(keys.COLUMN_FAMILIES)
     files = re.compile(rf"^ 0*({'|'.join(str(int(number)) for number in numbers)}):", re.MULTILINE)
@@ -171,11 +173,11 @@ class Copying:
             return False
         while self._partition < self._partitions:
             try:
-                found = self._copy_some(bytes_max)
+                copied = self._copy_some(bytes_max)
             except Exception as error:
                 raise of_partition(error, self._partition, self._database.path) from error
-            if found:
-                self._next += found
+            if copied:
+                self._next += copied
                 return True
             self._partition, self._next = self._partition + 1, 1
         return False

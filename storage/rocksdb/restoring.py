@@ -174,7 +174,12 @@ class Restore(ABC):
         rewind = GroupRewind(self.point.horizon_us)
         for entries in self._committed(partition) if targets or has_policies else ():
             rewind.read(entries)
-            for event in (one for entry in entries if has_policies for one in entry.events(POLICY_STREAM)):
+            for event in (
+                policy_event
+                for entry in entries
+                if has_policies
+                for policy_event in entry.events(POLICY_STREAM)
+            ):
                 self.retention = StoredPolicies.of(event)
             for target in targets:
                 target.write([PartitionWrite(partition, entries=entries)])
@@ -212,7 +217,7 @@ def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
 
 def _append(target: RocksStorage, partition: int, appends: Iterator[NewAppend]) -> None:
     """Append and commit. Unlike a client's appends, these may have hollow parts."""
-    while some := list(islice(appends, _APPENDS_AT_ONCE)):
+    while group := list(islice(appends, _APPENDS_AT_ONCE)):
         state = target.load(partition)
         entry = make_entry(
             partition=partition,
@@ -221,8 +226,8 @@ def _append(target: RocksStorage, partition: int, appends: Iterator[NewAppend]) 
             kind=EVENTS,
             first_position=state.next_position,
             timestamp_us=state.last_timestamp_us,
-            appends=some,
-            rewritten=not all(new.data for new in some),
+            appends=group,
+            rewritten=not all(new.data for new in group),
         )
         target.write([PartitionWrite(partition, state.hard._replace(commit=entry.index), None, [entry])])
 
@@ -236,13 +241,13 @@ class Restoring(Restore):
         formats = {path: _format_of(path) for path in checkpoints}
         # The order of the arguments must not change what is written: each machine may use another one.
         formats = dict(sorted(formats.items(), key=lambda item: (item[1].node_id, _id_of(item[1]))))
-        self._checkpoint_ids = sorted({_id_of(found) for found in formats.values()})
+        self._checkpoint_ids = sorted({_id_of(format) for format in formats.values()})
         first, self.source = next(iter(formats.items()))
         self.origin = f"checkpoints of {self.source.source}"
-        for path, found in formats.items():
-            if (found.cluster_id, found.partitions) != (self.source.cluster_id, self.source.partitions):
+        for path, format in formats.items():
+            if (format.cluster_id, format.partitions) != (self.source.cluster_id, self.source.partitions):
                 raise InvalidRequest(
-                    f"{path} is a checkpoint of {found.source} with {found.partitions} partitions, and"
+                    f"{path} is a checkpoint of {format.source} with {format.partitions} partitions, and"
                     f" {first} of {self.source.source} with {self.source.partitions}: name"
                     " checkpoints of one cluster"
                 )
@@ -307,30 +312,32 @@ class Restoring(Restore):
         return max(copy.term for copy in self._copies[partition])
 
     def _stored_events(self, partition: int) -> int:
-        return max(one.logs[partition].events for one in self._sources if partition in one.logs)
+        return max(source.logs[partition].events for source in self._sources if partition in source.logs)
 
     def _committed(self, partition: int) -> Iterator[list[Entry]]:
         end = self.point.ends[partition]
         copies = [copy._replace(commit=min(copy.commit, end)) for copy in self._copies[partition]]
         index, term, position = 1, 0, 1
         while index <= end:
-            found = next(filter(None, (_verified(copy, partition, index) for copy in copies)), None)
-            if found is None:
+            intact = next(filter(None, (_verified(copy, partition, index) for copy in copies)), None)
+            if intact is None:
                 raise Corrupt(
                     f"entry {index} of partition {partition} is damaged in each checkpoint that has it;"
                     " name a checkpoint of another node, too, or take another one"
                 )
-            if found[-1].index > end:
+            if intact[-1].index > end:
                 raise InvalidRequest(
                     f"partition {partition} was scavenged beyond the checkpoints' cut; restore all their"
                     " events (--all-events)"
                 )
             if (
-                found[0].first_index < index
-                and found[0].first_position <= position <= found[0].next_position
+                intact[0].first_index < index
+                and intact[0].first_position <= position <= intact[0].next_position
             ):
-                found[0] = make_gap(found[0], index, position)  # another checkpoint supplied its beginning
-            for entry in found:
+                intact[0] = make_gap(
+                    intact[0], index, position
+                )  # another checkpoint supplied its beginning
+            for entry in intact:
                 if (entry.first_index, entry.first_position) != (index, position) or entry.term < term:
                     raise Corrupt(
                         f"the checkpoints do not agree about entry {index} of partition {partition}:"
@@ -338,18 +345,18 @@ class Restoring(Restore):
                         " checkpoints from one side of that recovery"
                     )
                 index, term, position = entry.index + 1, entry.term, entry.next_position
-            yield found
+            yield intact
 
 
 def _format_of(path: Path) -> Format:
-    found = read_format(path)
-    if found is None or found.checkpoint is None:
-        what = "is not a checkpoint" if found is None else f"is the data directory of {found.source}"
+    format = read_format(path)
+    if format is None or format.checkpoint is None:
+        what = "is not a checkpoint" if format is None else f"is the data directory of {format.source}"
         raise InvalidRequest(
             f"{path} {what}; name checkpoints, as `allsource checkpoint` makes them in `checkpoints/` of"
             " each data directory"
         )
-    return found
+    return format
 
 
 def _check_one_founding(checkpoints: Mapping[Path, RocksStorage]) -> None:
@@ -368,24 +375,24 @@ def _id_of(checkpoint: Format) -> str:
     return checkpoint.checkpoint.id
 
 
-def _source(path: Path, found: Format, storage: RocksStorage) -> Source:
+def _source(path: Path, format: Format, storage: RocksStorage) -> Source:
     """What the choice of the restore point needs to know of a checkpoint."""
-    assert found.checkpoint is not None
+    assert format.checkpoint is not None
     logs, newest_us = {}, 0
-    for partition in range(found.partitions + 1):  # the control partition has timestamps too
+    for partition in range(format.partitions + 1):  # the control partition has timestamps too
         try:
             state = storage.load(partition)
         except Corrupt:
             continue
         newest_us = max(newest_us, state.last_timestamp_us)
-        if state.hard.commit and partition < found.partitions:
+        if state.hard.commit and partition < format.partitions:
             logs[partition] = _summary(storage, state)
     name, cut = read_cut(path) or (path.resolve().name, None)
     try:
-        taken_us = as_microseconds(datetime.fromisoformat(found.checkpoint.taken))
+        taken_us = as_microseconds(datetime.fromisoformat(format.checkpoint.taken))
     except ValueError:
         taken_us = 0
-    return Source(found.node_id, name, cut, taken_us, newest_us, logs)
+    return Source(format.node_id, name, cut, taken_us, newest_us, logs)
 
 
 def _summary(storage: RocksStorage, state: PartitionState) -> LogSummary:
@@ -398,27 +405,27 @@ def _summary(storage: RocksStorage, state: PartitionState) -> LogSummary:
 
 def _copies(storages: Sequence[RocksStorage], partition: int) -> list[_Copy]:
     """What the checkpoints have of a partition, the longest first."""
-    found = []
+    copies = []
     for storage in storages:
         try:
             hard = storage.load(partition).hard
         except Corrupt:
             continue  # another checkpoint may be intact
         if hard.commit:
-            found.append(_Copy(storage, hard.commit, hard.term))
-    return sorted(found, key=lambda copy: -copy.commit)
+            copies.append(_Copy(storage, hard.commit, hard.term))
+    return sorted(copies, key=lambda copy: -copy.commit)
 
 
-def _contradict(one: _Copy, other: _Copy, partition: int) -> bool:
+def _contradict(first: _Copy, other: _Copy, partition: int) -> bool:
     """Whether neither committed log is a prefix of the other. Two forced recoveries can use the same term,
     so the configurations are compared too."""
-    end = min(one.commit, other.commit)
+    end = min(first.commit, other.commit)
     terms: set[int] = set()
     configurations = set()
-    for copy in (one, other):
+    for copy in (first, other):
         terms.update(entry.term for entry in _verified(copy._replace(commit=end), partition, end))
-        found = copy.storage.load(partition).configurations
-        configurations.add(tuple(at for at in found if at.index <= end))
+        logged = copy.storage.load(partition).configurations
+        configurations.add(tuple(at for at in logged if at.index <= end))
     return len(terms) > 1 or len(configurations) > 1
 
 
@@ -433,10 +440,10 @@ def _verified(copy: _Copy, partition: int, first: int) -> list[Entry]:
             if not size:
                 return []
             size >>= 4  # the corrupt record may be further on
-    found = []
+    verified = []
     for record in records:
         try:
-            found.append(decode_entry(record))
+            verified.append(decode_entry(record))
         except Corrupt:
             break
-    return found
+    return verified

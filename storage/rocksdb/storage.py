@@ -307,26 +307,26 @@ class RocksStorage:
 
     @named_faults
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
-        found: list[Entry] = []
+        entries: list[Entry] = []
         for record in self._raw(partition, first, last, bytes_max):
-            found.append(self._decoded(partition, first, record, whole=False))
-            first = found[-1].index + 1
-        if found:
-            entry = found[-1]
+            entries.append(self._decoded(partition, first, record, whole=False))
+            first = entries[-1].index + 1
+        if entries:
+            entry = entries[-1]
             self._last_read[partition] = (
                 entry.first_index,
                 entry.index,
                 entry.first_position,
                 entry.next_position,
             )
-        return found
+        return entries
 
     @named_faults
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
-        found = self._raw(partition, first, last, bytes_max)
-        for record in found:
+        records = self._raw(partition, first, last, bytes_max)
+        for record in records:
             first = check_record(record, partition, first) + 1
-        return found
+        return records
 
     @named_faults
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
@@ -348,8 +348,10 @@ class RocksStorage:
         """
         options = ReadOptions()
         options.fill_cache(False)  # type: ignore[call-arg]
-        database, own = self._database, keys.partition_prefix(partition)
-        ranges = [(database.families[name], own) for name in keys.BY_PARTITION if name != keys.EVENTS]
+        database, partition_prefix = self._database, keys.partition_prefix(partition)
+        ranges = [
+            (database.families[name], partition_prefix) for name in keys.BY_PARTITION if name != keys.EVENTS
+        ]
         if partition == 0:
             ranges += [(database.meta, b""), (database.db, b"")]
         size, first, resume = 0, start[0] if start else 0, start[1:]
@@ -368,9 +370,9 @@ class RocksStorage:
         self, partition: int, first: int, last: int, bytes_max: int, options: ReadOptions | None = None
     ) -> list[bytes]:
         last = min(last, self._tail(partition).last_index)
-        found: list[bytes] = []
+        records: list[bytes] = []
         if first > last:
-            return found
+            return records
         # Keys are not checked, because each record holds its partition and index under its CRC.
         cursor = self._database.events.iter(options)
         cursor.seek(keys.entry_key(partition, first))
@@ -380,15 +382,15 @@ class RocksStorage:
             if record is None:
                 raise self._missing(partition, index)
             size += len(record)
-            if found and size > bytes_max:
+            if records and size > bytes_max:
                 break
-            found.append(record)
+            records.append(record)
             if cursor.valid():
                 if has_gaps:  # a gap is stored under its last index
                     index = max(index, keys.index_of(cursor.key()))
                 cursor.next()
             index += 1
-        return found
+        return records
 
     def _record(self, partition: int, index: int) -> bytes | None:
         """Read one record with a point lookup, which touches only its own block. A cursor also reads
@@ -566,15 +568,15 @@ class RocksStorage:
         # 0x00 sorts after the stream itself, and before every longer name that starts with it.
         cursor.seek(max(begin, keys.stream_key(partition, after) + b"\0" if after else begin))
         slices = self._database.partition_index.iter()
-        found: list[tuple[str, StreamHead]] = []
-        while len(found) < limit and cursor.valid():
+        heads: list[tuple[str, StreamHead]] = []
+        while len(heads) < limit and cursor.valid():
             key = cursor.key()
             if not key.startswith(begin):
-                return found
-            found.append((keys.stream_of(key), self._head_of(slices, key, cursor.value())))
+                return heads
+            heads.append((keys.stream_of(key), self._head_of(slices, key, cursor.value())))
             cursor.next()
         cursor.status()
-        return found
+        return heads
 
     # -- verification
 
@@ -628,8 +630,8 @@ class RocksStorage:
         cursor = self._database.events.iter()
         cursor.seek_for_prev(keys.entry_key(partition, keys.INDEX_MAX))
         if cursor.valid():
-            found = cursor.key().startswith(keys.partition_prefix(partition))
-            return keys.index_of(cursor.key()) if found else 0
+            has_entries = cursor.key().startswith(keys.partition_prefix(partition))
+            return keys.index_of(cursor.key()) if has_entries else 0
         with suppress(Exception):
             cursor.status()
             return 0
@@ -642,16 +644,16 @@ class RocksStorage:
         def is_there(index: int) -> bool:
             return self._record(partition, index) is not None
 
-        there, missing = 0, 1
+        present, missing = 0, 1
         while is_there(missing):
-            there, missing = missing, 2 * missing
-        while missing - there > 1:
-            middle = (there + missing) // 2
+            present, missing = missing, 2 * missing
+        while missing - present > 1:
+            middle = (present + missing) // 2
             if is_there(middle):
-                there = middle
+                present = middle
             else:
                 missing = middle
-        return there
+        return present
 
     # -- corruption
 
@@ -714,10 +716,10 @@ class RocksStorage:
 
     @named_faults
     def properties(self) -> Mapping[str, int]:
-        found = database_metrics(self._database)
+        metrics = database_metrics(self._database)
         with suppress(OSError):  # the other metrics are still useful
-            found = {**found, "disk_free_bytes": free_bytes(self.path)}
-        return found
+            metrics = {**metrics, "disk_free_bytes": free_bytes(self.path)}
+        return metrics
 
     # -- checkpoints
 
@@ -827,12 +829,12 @@ def _page(
     slices_max: int,
 ) -> list[_Row]:
     """Up to `slices_max` slices. Going forward, skips the first if it ends before `start`."""
-    found: list[_Row] = []
+    slices: list[_Row] = []
     for key, value in rows:
         row = row_of(key, value)
-        if forward and not found and row[0] + row.count <= start:
+        if forward and not slices and row[0] + row.count <= start:
             continue
-        found.append(row)
-        if len(found) == slices_max:
+        slices.append(row)
+        if len(slices) == slices_max:
             break
-    return found
+    return slices

@@ -185,8 +185,8 @@ def test_urls_are_parsed() -> None:
     target = parse_target("postgresql://me:pw@db:5433/shop?schema=orders&sslmode=require", "default")
     assert target == Target("postgresql://me:pw@db:5433/shop?sslmode=require", "orders")
     assert parse_target("postgres://db/shop", "default").schema == "default"
-    assert "pw" not in target.shown
-    assert "db" in target.shown
+    assert "pw" not in target.description
+    assert "db" in target.description
 
 
 def test_nodes_share_a_url_but_not_a_schema() -> None:
