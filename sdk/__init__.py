@@ -8,13 +8,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from allsource.config import compat
-from allsource.config.version import VERSION
 
 if TYPE_CHECKING:
     from allsource.client import *  # noqa: F403
     from allsource.repository import *  # noqa: F403
 
-__version__ = VERSION
+    __version__: str
 
 _EXPORTERS = ("allsource.client", "allsource.repository")
 
@@ -22,6 +21,8 @@ compat.install(__name__)  # before an old module of any subpackage is imported
 
 
 def __getattr__(name: str) -> Any:
+    if name == "__version__":
+        return import_module("allsource.config.version").VERSION
     if name == "__all__":
         return [one for exporter in _EXPORTERS for one in import_module(exporter).__all__]
     if name[:1].isupper() or name in ("open_repository", "tls_context"):
