@@ -42,8 +42,8 @@ async def pages(
 ) -> AsyncGenerator[list[Event], None]:
     """Yield pages with up to `limit` events in total (None: all), from a version on (None: the default
     start). It stops at the end that the first page reported. Raises `NotFound`, and `EventsDeleted` if a
-    truncation overtakes a forward read."""
-    left, newest = limit, 0
+    truncation overtakes the read."""
+    left, newest, oldest = limit, 0, 0
     while left is None or left > 0:
         size = PAGE if left is None else min(left, PAGE)
         page = await base.read_stream(stream, from_version=start, limit=size, backward=backward)
@@ -59,11 +59,17 @@ async def pages(
                 raise overtaken(stream, start, first)
         if not (newest or backward) and hasattr(base, "get_watermark"):  # a list does not report the end
             newest = await base.get_watermark(stream)
+        left = None if left is None else left - len(events)
+        if backward and following and left != 0 and not oldest:
+            oldest = (await base.stream_info(stream) if isinstance(page, list) else page).first_version
         yield events
+        if oldest and not following and left != 0:
+            unread = events[-1].version - 1 if events else start or 0
+            if unread >= oldest:
+                raise overtaken(stream, oldest, (await base.stream_info(stream)).first_version, unread)
         if not following or (following > newest and not backward):
             return
         start = following
-        left = None if left is None else left - len(events)
 
 
 def _next_version(events: Sequence[Event], backward: bool) -> int:

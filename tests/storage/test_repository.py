@@ -30,6 +30,7 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Overloaded,
     StorageFault,
+    Unavailable,
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
@@ -334,6 +335,22 @@ def test_a_cancelled_open_leaves_the_store_available() -> None:
     loop.close()  # as after Ctrl-C
     go_on.set()
     assert closed.wait(DEADLINE_S)
+
+
+async def test_a_timeout_ends_the_wait_for_a_slow_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, go_on = block_calls(monkeypatch, RocksStorage, "sync")
+    async with RocksDBEventStreamRepository(tmp_path) as events:
+        sent = new()
+        try:
+            with pytest.raises(OutcomeUnknown):
+                await events.append("a", sent, timeout_s=0.01)
+            with pytest.raises(Unavailable):
+                await events.read_stream("a", timeout_s=0.01)
+        finally:
+            go_on.set()
+        assert (await events.append("a", sent)).duplicate
 
 
 async def test_a_store_whose_exit_is_cancelled_is_still_closed(

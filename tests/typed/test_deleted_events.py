@@ -124,6 +124,17 @@ async def test_a_read_that_a_truncation_overtakes_leaves_no_hole(orders, monkeyp
         await anext(iteration)
 
 
+@pytest.mark.parametrize("before", [2, 4, 5])
+async def test_a_backward_read_that_a_truncation_overtakes_fails(orders, monkeypatch, before):
+    monkeypatch.setattr(bases, "PAGE", 1)
+    iteration = orders.stream("s", backward=True)
+    await anext(iteration)
+    await orders.base.truncate("s", before)
+    with pytest.raises(EventsDeleted):
+        _ = [recorded async for recorded in iteration]
+    assert len(await orders.read_stream("s", backward=True)) == 5 - before
+
+
 async def test_a_load_that_a_truncation_overtakes_starts_again(orders, monkeypatch):
     read = orders.base.read_stream
 
