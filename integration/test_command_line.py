@@ -15,6 +15,7 @@ import pytest
 from allsource.cli.control.adopted import listener
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.config.load import load_settings
+from allsource.config.version import VERSION
 from allsource.storage.model.partition import partition_of
 from integration.harness import Clusters, append_body, ask
 from tests.support.command_line import ALLSOURCE, allsource, exists, launched
@@ -154,6 +155,8 @@ async def test_append_read_and_status_in_text_and_json(one: ClusterProcess) -> N
     assert "durability fsync" in status.stdout
     view = json.loads(run("status", "--json").stdout)
     assert [node["id"] for node in view["nodes"]] == ["n1"]
+    assert view["version"] == VERSION
+    assert VERSION in status.stdout
 
 
 async def test_data_is_an_argument_or_piped_in_and_never_made_up(one: ClusterProcess) -> None:
