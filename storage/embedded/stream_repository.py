@@ -562,6 +562,8 @@ class EventStreamRepository(ABC):
         """`_read` for a caller's read, with its token and timeout."""
         if read.token:
             self._check_token(read.token, self._partition_of(read))
+        if timeout_s is None:  # the common case
+            return await self._read(read)
         async with self._call(timeout_s):
             return await self._read(read)
 
