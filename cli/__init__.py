@@ -4,18 +4,19 @@ Commands reach a cluster only as users do, through `allsource.client` and the HT
 what users get. Nothing that a node needs in order to serve belongs here.
 
 Commands:
-- `basic` (status, append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
+- `status`, `basic` (append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
 - `remove` (truncate, delete, erase)
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `backup`, `checkpoint`, `restore`, `scavenge`, `verify`, `recover` (unsafe-recover)
 - `drill`, `bench`, `compile`
 
 Shared code:
-- `app` dispatches and reports errors; `loop` and `stdio` set up the process; `__main__` starts it
-- `config_file` finds the config file
-- `targets`, `web` and `trust` connect to a cluster; `control` runs nodes as local processes
+- `app` dispatches and reports errors; `loop` runs the event loop; `__main__` starts the command
+- `options` has the conventions that all commands follow; `config_file` finds the config file
+- `targets` and `web` connect to a cluster, and `admin` calls its HTTP API
+- `control` runs nodes as local processes
 - `output`, `show` and `numbers` format output; `atomic_file` writes files
-- `append_input` reads the input of `append`; `records` splits JSON input, and `event_fields` parses it
+- `records` splits JSON input, and `event_fields` parses it
 - `cut` finds a consistent cut
 - `legacy_data_dir` and `postgres_check` run checks before a node starts
 
@@ -26,6 +27,7 @@ tracebacks are hidden by default.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 
@@ -33,8 +35,6 @@ from collections.abc import Sequence
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit with its status. `arguments` defaults to `sys.argv`."""
     try:
-        from allsource.cli.stdio import fill_standard_streams
-
         fill_standard_streams()
         if arguments is None and sys.argv[1:2] == ["node"]:  # before any compiled module is imported
             from allsource.node.compiled import loading
@@ -46,3 +46,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except KeyboardInterrupt:  # while the first modules were still being imported
         status = 130
     raise SystemExit(status)
+
+
+def fill_standard_streams() -> None:
+    """Open the null device for each standard stream that is closed (`>&-`), before anything else is opened.
+
+    The next file would get the missing descriptor. That could be a database file, which a library then
+    prints into, or the event loop, which aborts the process when it closes that descriptor. `sys.stdin`
+    stays None, which tells commands that nothing is piped in.
+    """
+    while (number := os.open(os.devnull, os.O_RDWR)) <= 2:  # standard error is the highest
+        os.set_inheritable(number, True)
+    os.close(number)
+    for name in ("stdout", "stderr"):
+        if getattr(sys, name) is None:
+            setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115

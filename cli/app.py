@@ -37,7 +37,7 @@ _SECTIONS = {
         "init": "init.command:init",
         "launch": "launch.command:launch",
         "node": "node:node",
-        "status": "basic:status",
+        "status": "status:status",
         "cluster": "members.command:cluster",
     },
     "Write and read events": {
@@ -50,9 +50,9 @@ _SECTIONS = {
         "import": "transfer.load:load",
     },
     "Delete events": {
-        "truncate": "remove.command:truncate",
-        "delete": "remove.command:delete",
-        "erase": "remove.command:erase",
+        "truncate": "remove:truncate",
+        "delete": "remove:delete",
+        "erase": "remove:erase",
         "retention": "retention:retention",
         "scavenge": "scavenge:scavenge",
     },

@@ -1,159 +1,53 @@
-"""`allsource status`, `append` and `read`: simple requests to a running cluster."""
+"""`allsource append` and `read`.
+
+`append` keeps JSON exactly as written. Without DATA, it reads standard input, unless that is a terminal:
+then the command fails instead of blocking silently. Empty input is an error.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Iterator
+import os
+import stat
+import sys
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing
-from shutil import get_terminal_size
+from itertools import islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
 import click
-from click.core import ParameterSource
 
-from allsource.cli.append_input import (
-    data_of,
-    deprecated,
-    events_of_lines,
-    given_data,
-    metadata_of,
-    nothing_is_piped_in,
+from allsource.cli.event_fields import (
+    EVENT_KEYS,
+    check_keys,
+    event_of,
+    fields_of,
+    id_in,
+    string_in,
+    value_of,
 )
-from allsource.cli.control.security import ask_members, echo_security, security_json
-from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
-from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
-from allsource.cli.members.progress import Progress
-from allsource.cli.members.report import check_health
 from allsource.cli.options import (
     TAG,
-    check_option,
     json_option,
 )
-from allsource.cli.output import echo, echo_json, echo_table, note, say, to_type
+from allsource.cli.output import echo, echo_json, note, say
+from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.targets import Target, target_options
-from allsource.client import AccessDenied, Client, GroupState, Unavailable
+from allsource.client import Client
 from allsource.client.arguments import Consistency
 from allsource.client.client import PAGE_EVENTS
+from allsource.client.limits import limits_of
+from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.requests import AppendResult
-from allsource.config.backends import BACKENDS
+from allsource.config import compat
+from allsource.node.http.rawjson import in_utf8
+from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.printable import pluralize
 
-GROUPS_S = 2.0
-"""How long `status` waits for consumer groups, and for other nodes, without `--timeout`. Short, because
-people run it on unhealthy clusters."""
-PIPE_COLUMNS = 100
-"""The width of the owner map when the output is not a terminal."""
 _TYPE = "Event"
-
-
-@click.command()
-@target_options
-@json_option()
-@click.option(
-    "--security",
-    is_flag=True,
-    help="Ask every node for its TLS and authentication modes, and for its plain and anonymous callers."
-    " Implied if the responding node is in a transitional mode.",
-)
-@check_option
-def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
-    """Show nodes, partitions and consumer group lag.
-
-    The output is the view of the one node that responds. Without --check, the exit status is 0 whenever
-    a node responds.
-    """
-    is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
-    patience_s = GROUPS_S if is_default else target.timeout_s
-    view, groups = run_loop(_status(target, patience_s))
-    status, members = ClusterStatus.read(view), None
-    if security or status.transition:
-        members = run_loop(ask_members(target.web, status.nodes, patience_s))
-    if as_json:
-        behind = None if groups is None else {group.name: group.lag for group in groups}
-        asked = {} if members is None else {"security": security_json(members)}
-        echo_json({**view, "groups_behind": behind, **asked})
-    else:
-        _show_status(status, view, groups)
-        if members is not None:
-            echo_security(members)
-    if check:
-        check_health(Progress(status, late=(), silent=()))
-    return 0
-
-
-def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:
-    say(
-        f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
-        f" {status.durability}; version {view.get('version', '0.3 or older')}"
-    )
-    if status.durability != "fsync" or _in_server(status.storage):
-        say(f"{status.durability}: {status.durability_means}")
-    if status.open_to_others:
-        say(f"INSECURE: {status.open_to_others}")
-    if status.transition:
-        say(f"TRANSITIONAL: {status.transition}")
-    for warning in status.clock_warnings:
-        say(f"CLOCK: {warning}")
-    for line in _retention_notes(view):
-        say(f"RETENTION: {line}")
-    echo_table("", NODE_COLUMNS, node_rows(status))
-    if ownerless := status.ownerless():
-        say(
-            f"{len(ownerless)} of {pluralize(len(status.partitions), 'partition')}"
-            f" {'has' if len(ownerless) == 1 else 'have'} no owner and cannot accept writes"
-        )
-    say("owners by partition")
-    for line in owner_map(status.owners(), get_terminal_size((PIPE_COLUMNS, 0)).columns):
-        say(line)
-    if groups is None:
-        say("consumer groups: currently unavailable")
-    elif groups:
-        echo_groups(groups)
-
-
-def _retention_notes(view: dict[str, Any]) -> Iterator[str]:
-    if (suspended := view.get("suspended_policies")) is not None:
-        prefixes = ", ".join(repr(policy["prefix"]) for policy in suspended)
-        yield (
-            f"suspended since a restore{f', with policies for {prefixes}' if prefixes else ''};"
-            f" `{to_type('retention', 'resume')}` shows what it would delete, and asks"
-        )
-    for hold in view.get("retention_holds", ()):
-        group, cause = hold["group"], ""
-        if by_parked := hold.get("by_parked"):
-            cause = (
-                f". Parked events are the cause for {by_parked:,}: see"
-                f" `{to_type('groups', 'parked', group)}`, then run `{to_type('groups', 'replay', group)}`"
-            )
-        yield (
-            f"consumer group {group!r} holds back {pluralize(hold['events'], 'expired event')} under"
-            f" {hold['prefix']!r}{cause}"
-        )
-
-
-def _in_server(storage: str) -> bool:
-    """Whether a backend stores its events in a database server. A newer node may report an unknown
-    backend."""
-    traits = BACKENDS.get(storage)
-    return traits is not None and traits.in_server
-
-
-async def _status(target: Target, groups_s: float) -> tuple[dict[str, Any], list[GroupState] | None]:
-    """The cluster status and the groups that this user may see. The groups are None if unavailable."""
-    async with target.connect() as client:
-        view = await client.cluster()
-        try:
-            async with asyncio.timeout(groups_s):
-                return view, await states_of_groups(client)
-        except AccessDenied:
-            return view, []
-        except (Unavailable, TimeoutError):
-            return view, None
 
 
 _APPEND_EXAMPLES = """
@@ -163,6 +57,9 @@ Examples:
   jq .order message.json | allsource append order-1 --type OrderPlaced
   allsource append order-1 --lines < events.jsonl
 """
+EVENTS_MAX = 100_000
+"""The highest value of `limits.append_events_max`."""
+_USE_IMPORT = "use `allsource import` for many events"
 
 
 @click.command(epilog=_APPEND_EXAMPLES)
@@ -378,3 +275,98 @@ async def _events(client: Client, wanted: _ReadOptions) -> AsyncGenerator[Event,
             events, start = tagged.events, tagged.next_from
         for event in events:
             yield event
+
+
+def deprecated(form: str) -> None:
+    """Tell the user on standard error that the command uses a row of `compat.FORMS`."""
+    note(f"allsource: {compat.notice(form)}")
+
+
+def nothing_is_piped_in() -> bool:
+    """Whether standard input is a terminal or /dev/null. An empty pipe may be a producer that failed."""
+    try:
+        return sys.stdin is None or stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)
+    except (OSError, ValueError):  # not backed by a file descriptor
+        return False
+
+
+def given_data(data: str | None, target: Target) -> bytes:
+    """The bytes of DATA: the argument's, or standard input's if it is `-` or missing."""
+    if data is not None and data != "-":
+        return os.fsencode(data)
+    if sys.stdin is None or (data is None and sys.stdin.isatty()):
+        raise click.UsageError("missing DATA: pass one JSON value such as '{\"total\": 42}', or pipe it in")
+    raw = _standard_input(target)
+    if not raw.strip():
+        raise click.UsageError("missing DATA: standard input is empty")
+    return raw
+
+
+def _standard_input(target: Target) -> bytes:
+    """Read as much as one append can hold. Only input above the default limit needs the cluster's."""
+    most = text_bytes_max(WireLimits())
+    raw = sys.stdin.buffer.read(most + 1)
+    if len(raw) > most:
+        most = text_bytes_max(run_loop(_limits(target)))
+        raw += sys.stdin.buffer.read(max(0, most + 1 - len(raw)))
+    if len(raw) > most:
+        raise TooLarge(
+            f"standard input is too large: it has more than {most:,} bytes, which no append can hold"
+            f" (limits.append_bytes_max); {_USE_IMPORT}",
+            limit=most,
+        )
+    return raw
+
+
+async def _limits(target: Target) -> WireLimits:
+    async with target.connect() as client:
+        return await limits_of(client)
+
+
+def data_of(raw: bytes) -> bytes:
+    """The bytes to store for DATA that is JSON."""
+    try:
+        return value_of(raw, "DATA")
+    except InvalidRequest as error:
+        lines = "use --lines for one event per line; " if b"\n" in raw.strip() else ""
+        raise InvalidRequest(
+            f'{error.message} ({lines}use --binary for other data; a JSON string needs quotes: "text")'
+        ) from None
+
+
+def metadata_of(option: str | None) -> bytes:
+    """The bytes to store for `--metadata`. `null` is no metadata, as over HTTP."""
+    try:
+        value = b"null" if option is None else value_of(os.fsencode(option), "--metadata")
+    except InvalidRequest as error:
+        raise InvalidRequest(f'{error.message} (a JSON string needs quotes: "text")') from None
+    return b"" if value == b"null" else value
+
+
+def events_of_lines(raw: bytes) -> list[NewEvent]:
+    """Parse one event per JSON object. Raises `InvalidRequest` with the line number."""
+    text = in_utf8(raw)
+    records = list(islice(Splitter(len(text)).feed(text, last=True), EVENTS_MAX + 1))
+    if len(records) > EVENTS_MAX:
+        raise TooLarge(
+            f"the input is too large: no append can hold more than {EVENTS_MAX:,} events; {_USE_IMPORT}",
+            limit=EVENTS_MAX,
+        )
+    lines: dict[bytes, Record] = {}
+    events = []
+    for record in records:
+        events.append(event := _event(record))
+        if (first := lines.setdefault(event.id, record)) is not record:
+            raise InvalidRequest(f"{record.place}: {first.place} has the same id; give each event its own")
+    return events
+
+
+def _event(record: Record) -> NewEvent:
+    fields = fields_of(record)
+    try:
+        check_keys(fields, ("type", "data"), EVENT_KEYS)
+        if string_in(fields, "encoding", "json") == "json+base64":  # it would skip the validation
+            raise InvalidRequest("encoding must be json or base64; json+base64 is only for `import`")
+        return event_of(fields, id_in(fields) or new_event_id())
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{record.place}: {error.message}") from None

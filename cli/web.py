@@ -11,11 +11,12 @@ from typing import Any, NamedTuple
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
-from allsource.cli.trust import trust_of
+from allsource.client import tls_context
 from allsource.cluster.protocol.access_token import read_access_token
 from allsource.cluster.sockets.http import connector
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
+from allsource.config.values import file_of
 
 NO_TIMEOUT = aiohttp.ClientTimeout()
 """No timeout, for requests that set their own."""
@@ -96,3 +97,11 @@ async def ask_together(
 def web_of(settings: Settings) -> Web:
     """The HTTP settings for the cluster with this configuration."""
     return Web(trust_of(settings), settings.secret)
+
+
+def trust_of(settings: Settings) -> ssl.SSLContext | None:
+    """The TLS context for connecting to this cluster, or None if some node may not accept TLS yet. Raises
+    `InvalidRequest`."""
+    if not settings.tls.is_dialled:
+        return None
+    return tls_context(file_of(settings.tls.peer_ca, settings.nodes[0].id))

@@ -27,7 +27,7 @@ from allsource.cli.drill.checks import Fault, judge
 from allsource.cli.drill.history import History
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.writers import Clock, Writers
-from allsource.cli.trust import trust_of
+from allsource.cli.web import trust_of
 from allsource.client import Client
 
 SECRET = "integration-secret"

@@ -13,7 +13,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.history import REJECTED, UNKNOWN
-from allsource.cli.trust import trust_of
+from allsource.cli.web import trust_of
 from allsource.client import Client, ConnectionRefused, NewEvent
 from allsource.config.load import load_settings
 from integration.harness import (

@@ -18,7 +18,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from allsource.cli.trust import trust_of
+from allsource.cli.web import trust_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings
 from integration.harness import PATIENCE_S, Clusters, append_body, enable_tls

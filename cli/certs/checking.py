@@ -1,4 +1,7 @@
-"""Finds problems in the files that `tls` names, before a node or a client runs into them."""
+"""Finds problems in the files that `tls` names, before a node or a client runs into them.
+
+An in-memory mutual TLS handshake confirms the result, because it predicts what OpenSSL will accept.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,12 @@ from typing import NamedTuple, TypeVar
 from cryptography import x509
 
 from allsource.cli.certs.files import BadFile, read_certificates, read_key
-from allsource.cli.certs.handshake import Peer, mutual_handshake
 from allsource.cli.certs.inspection import date_problem, name_problems
 from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import shown, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
+from allsource.cluster.sockets.pem import for_openssl
+from allsource.cluster.transport.tls_probe import greet
 from allsource.config.file_permissions import is_open_to_others
 from allsource.config.schema import NodeSettings
 from allsource.config.values import is_unspecified
@@ -155,3 +159,32 @@ def _in_words(error: ssl.SSLCertVerificationError, trusted: Path) -> str:
     if error.verify_code == _PURPOSE:
         return "needs an extended key usage that allows both server and client authentication"
     return f"is rejected: {error.verify_message}"
+
+
+class Peer(NamedTuple):
+    """One side of a handshake."""
+
+    cert: Path
+    key: Path
+    trusted: Path
+    """The file of trusted CAs."""
+
+
+def mutual_handshake(server: Peer, client: Peer) -> None:
+    """Run a handshake with the strict verification of Python 3.13. Host names are not checked.
+
+    Raises `ssl.SSLError`; its subclass `SSLCertVerificationError` gives the reason for a rejection.
+    """
+    greet(_context(ssl.PROTOCOL_TLS_SERVER, server), _context(ssl.PROTOCOL_TLS_CLIENT, client))
+
+
+def _context(protocol: int, peer: Peer) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    # Accept an intermediate CA as a trust anchor, as the nodes and Python 3.13 do.
+    context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    with for_openssl(peer.cert) as cert, for_openssl(peer.key) as key, for_openssl(peer.trusted) as trusted:
+        context.load_cert_chain(cert, key)
+        context.load_verify_locations(trusted)
+    return context

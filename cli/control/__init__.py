@@ -3,6 +3,5 @@
 - `processes` starts, signals and monitors one node; `cluster` does so for a whole cluster.
 - `adopted` finds a node that another program started.
 - `status` parses a node's cluster status.
-- `security` reports the progress of a move to TLS and users.
 - `scratch` creates a temporary cluster for one command; `ports` finds free ports for it.
 """

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
+import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -14,13 +16,13 @@ from typing import Any
 import click
 
 from allsource import __version__
+from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.drill.checks import judge
 from allsource.cli.drill.page.document import render
-from allsource.cli.drill.page.file import require_writable, without_secrets, write_page
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, PAUSE, STOP, InjectedFault, run_round
@@ -328,3 +330,39 @@ async def _judge(cluster: ClusterProcess, writers: Writers, report: Report) -> N
     report.events = sum(len(log) for log in copies.logs.values())
     report.replicas = copies.compared
     report.faults = [*copies.faults, *judge(writers.history, copies.logs)]
+
+
+def require_writable(path: Path, config: Path) -> None:
+    """Raise `UsageError` unless `write_page` can create or replace this file."""
+    try:
+        if path.exists() and (not path.is_file() or path.samefile(config)):
+            what = "the config file" if path.is_file() else "not a regular file"
+            raise click.UsageError(f"--report {path} is {what}; name another file, such as drill.html")
+        target = Path(os.path.realpath(path))
+        with tempfile.NamedTemporaryFile(prefix=f".{target.name}.", dir=target.parent):
+            pass
+    except OSError as error:
+        raise click.UsageError(
+            f"--report {path} cannot be written ({error.strerror}); name a file in a writable directory"
+        ) from None
+
+
+def write_page(path: Path, page: str) -> None:
+    """Create or replace the file, or the target of a link. Raises `OSError`."""
+    umask = os.umask(0o077)
+    os.umask(umask)
+    put(NewFile(Path(os.path.realpath(path)), page.encode(), 0o666 & ~umask))
+
+
+def without_secrets(text: str, settings: Settings) -> str:
+    """An error's text, which may quote the nodes' logs, without the secrets of the config file."""
+    secrets = (
+        settings.secret,
+        settings.client_secret,
+        settings.previous_secret,
+        settings.previous_client_secret,
+        settings.storage.dsn,
+    )
+    for secret in sorted(filter(None, secrets), key=len, reverse=True):
+        text = text.replace(secret, "[secret]")
+    return text

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.drill.checks import Fault, Log, compare
-from allsource.cli.trust import trust_of
+from allsource.cli.web import trust_of
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, Result
 from allsource.cluster.protocol.session import ClientSession, Established, Results

@@ -2,8 +2,9 @@
 
 - `command` connects the parts.
 - `supervisor` starts, restarts and stops the children, and reports to a display.
-- `watch` polls the nodes' status; `sampling` adds process and disk statistics.
-- `lines` is the display for pipes and JSON; `table` is the display for terminals.
+- `watch` polls the nodes' status.
+- `lines` is the display for pipes and JSON; `table` is the display for terminals, with process and disk
+  statistics.
 - `overview` and `layout` (both pure) compute the table's content.
 - `demo` runs the sample traffic of `--demo`, which `shop` (pure) defines.
 

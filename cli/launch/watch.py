@@ -20,8 +20,7 @@ from allsource.cli.control.status import ClusterStatus, NodeStatus, founding_con
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.overview import ChildState, NodeSample
 from allsource.cli.launch.supervisor import Child, Display
-from allsource.cli.trust import trust_of
-from allsource.cli.web import Web
+from allsource.cli.web import Web, trust_of
 from allsource.config.load import ConfigFault, load_unfinished
 from allsource.storage.model.errors import AllsourceError
 

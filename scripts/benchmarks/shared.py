@@ -21,7 +21,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import PARENT_VARIABLE, die_with_parent
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.loop import run_loop
-from allsource.cli.trust import trust_of
+from allsource.cli.web import trust_of
 from allsource.client import Client
 from allsource.cluster.protocol.access_token import AccessToken
 

@@ -20,7 +20,7 @@ from allsource.cli.certs.places import proposed_places
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.output import echo_table, note
-from allsource.cli.trust import trust_of
+from allsource.cli.web import trust_of
 from allsource.client import Client
 from scripts.benchmarks.shared import THREE_NODES, add_users, configure, running
 

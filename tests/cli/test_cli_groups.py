@@ -9,7 +9,7 @@ from io import StringIO
 
 import pytest
 
-from allsource.cli import basic as ask
+from allsource.cli import status as ask
 from allsource.cli.app import run
 from allsource.client import Backoff, Context, Event, HandlerFailed, NewEvent
 from allsource.storage.model.times import TIME_FORMS

@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 
 from allsource.cli.app import run
-from allsource.cli.append_input import data_of, events_of_lines
+from allsource.cli.basic import data_of, events_of_lines
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Splitter
 from allsource.cli.transfer.events import EventReader

@@ -27,8 +27,8 @@ from allsource.cli.launch.lines import (
     welcome,
 )
 from allsource.cli.launch.overview import ChildState
-from allsource.cli.launch.sampling import Sampler
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Supervisor
+from allsource.cli.launch.table import Sampler
 from allsource.cli.launch.watch import Unlaunched, watch
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cli.web import PLAIN

@@ -18,7 +18,7 @@ import click
 import pytest
 import structlog
 
-from allsource.cli import basic as ask
+from allsource.cli import status as ask
 from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import screen

@@ -12,12 +12,11 @@ import yaml
 
 from allsource.cli.configure import _warnings
 from allsource.cli.control.cluster import write_config
-from allsource.cli.control.security import RECENT_S, NodeSecurity, ask_members, next_steps
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.launch.supervisor import Child
 from allsource.cli.launch.watch import Unlaunched
-from allsource.cli.trust import trust_of
-from allsource.cli.web import PLAIN, web_of
+from allsource.cli.status import RECENT_S, NodeSecurity, ask_members, next_steps
+from allsource.cli.web import PLAIN, trust_of, web_of
 from allsource.config.load import ConfigFault, load_settings
 from allsource.node.daemon import start_node
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities

@@ -2,5 +2,4 @@
 
 - `document` renders the page, `charts` draws its SVG, and `style` has its CSS. All three are pure.
 - `markup` builds elements. The page is a tree until it is serialized, so no text can become markup.
-- `file` checks the path and writes the page.
 """

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import pytest
 
+from allsource.cli.certs.checking import Peer, mutual_handshake
 from allsource.cli.certs.files import read_certificates
-from allsource.cli.certs.handshake import Peer, mutual_handshake
 from tests.cli.certs.conftest import Cluster
 
 NODES = ("n1", "n2", "n3")
