@@ -304,16 +304,16 @@ def given_data(data: str | None, target: Target) -> bytes:
 
 def _standard_input(target: Target) -> bytes:
     """Read as much as one append can hold. Only input above the default limit needs the cluster's."""
-    most = text_bytes_max(WireLimits())
-    raw = sys.stdin.buffer.read(most + 1)
-    if len(raw) > most:
-        most = text_bytes_max(run_loop(_limits(target)))
-        raw += sys.stdin.buffer.read(max(0, most + 1 - len(raw)))
-    if len(raw) > most:
+    bytes_max = text_bytes_max(WireLimits())
+    raw = sys.stdin.buffer.read(bytes_max + 1)
+    if len(raw) > bytes_max:
+        bytes_max = text_bytes_max(run_loop(_limits(target)))
+        raw += sys.stdin.buffer.read(max(0, bytes_max + 1 - len(raw)))
+    if len(raw) > bytes_max:
         raise TooLarge(
-            f"standard input is too large: it has more than {most:,} bytes, which no append can hold"
+            f"standard input is too large: it has more than {bytes_max:,} bytes, which no append can hold"
             f" (limits.append_bytes_max); {_USE_IMPORT}",
-            limit=most,
+            limit=bytes_max,
         )
     return raw
 

@@ -91,7 +91,10 @@ checkpoint.shorthand = _shorthand
 def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json: bool) -> int:
     answers, cut = run_loop(_ask(target, request, wanted))
     if as_json:
-        result = {"ok": all(one.ok for one in answers), "nodes": [one.as_json() for one in answers]}
+        result = {
+            "ok": all(answer.ok for answer in answers),
+            "nodes": [answer.as_json() for answer in answers],
+        }
         echo_json(result if cut is None else {**result, "cut": cut.indexes})
     else:
         echo_table(
@@ -100,12 +103,12 @@ def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json:
         for one in answers:
             if not one.ok:
                 note(f"{one.node}: {one.body['message']} [{one.body['error']}]")
-    if cut is not None and cut.indexes is None and any(one.ok for one in answers):
+    if cut is not None and cut.indexes is None and any(answer.ok for answer in answers):
         note(
             f"warning: these checkpoints have no consistent cut: {cut.failure}. They can be restored, but"
             " their partitions end at different times"
         )
-    return int(not all(one.ok for one in answers))
+    return int(not all(answer.ok for answer in answers))
 
 
 class _Response(NamedTuple):
@@ -119,16 +122,16 @@ class _Response(NamedTuple):
         return {**self.body, "node": self.node, "ok": self.ok}
 
     def rows(self) -> list[list[str]]:
-        found = self.body.get("checkpoints", [self.body]) if self.ok else []
+        infos = self.body.get("checkpoints", [self.body]) if self.ok else []
         return [
             [
                 self.node,
-                one["name"],
-                one["taken"] or "opened as a repository",
-                str(one["size_bytes"] >> 20),
-                one["path"],
+                info["name"],
+                info["taken"] or "opened as a repository",
+                str(info["size_bytes"] >> 20),
+                info["path"],
             ]
-            for one in found
+            for info in infos
         ]
 
 

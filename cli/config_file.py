@@ -50,12 +50,12 @@ def find_config(*, example: bool = True) -> Path | None:
 
 def require_config(argument: str = "--config FILE") -> Path:
     """The default config file. Without one, raises a `UsageError` that suggests passing `argument`."""
-    if (found := find_config()) is None:
+    if (path := find_config()) is None:
         raise click.UsageError(
             f"no config file: this directory has no {LOCAL_CONFIG}, and ${CONFIG_VARIABLE} is not set."
             f" Create a cluster with `allsource init` or `allsource launch`, or pass {argument}"
         )
-    return found
+    return path
 
 
 def _problem_with(path: Path) -> str:

@@ -89,21 +89,21 @@ def _load(file: Path) -> Settings:
 def _referenced_file_errors(settings: Settings) -> list[Fault]:
     """Errors in the files that the settings name, for those that exist on this machine."""
     missing = _missing(settings).keys()
-    found: dict[Fault, None] = {}  # nodes may share a file
+    faults: dict[Fault, None] = {}  # nodes may share a file
     for node in settings.nodes:
         users = file_of(settings.auth.users_file, node.id)
         if settings.auth.users_file and users not in missing:
             try:
                 read_users(users)
             except ConfigFault as fault:
-                found[Fault(0, "auth.users_file", str(fault))] = None
+                faults[Fault(0, "auth.users_file", str(fault))] = None
         files = CertificateFiles(*settings.tls.files(node.id))
         if settings.tls.is_on and missing.isdisjoint(files):
             try:
                 read_contexts(files)
             except BadCertificates as error:
-                found[Fault(0, "tls", f"{node.id}: {error.message}")] = None
-    return list(found)
+                faults[Fault(0, "tls", f"{node.id}: {error.message}")] = None
+    return list(faults)
 
 
 def _missing(settings: Settings) -> dict[Path, str]:
@@ -118,20 +118,20 @@ def _missing(settings: Settings) -> dict[Path, str]:
 
 def _warnings(settings: Settings, file: Path) -> list[str]:
     """Warnings about settings that are valid but unusual, or that will not work on this machine."""
-    found = [*settings.warnings, *exposures(file)]
-    found += dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)
+    warnings = [*settings.warnings, *exposures(file)]
+    warnings += dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)
     if is_open := exposure_of(settings):
-        found.append(f"INSECURE: {is_open}")
+        warnings.append(f"INSECURE: {is_open}")
     if transition := transition_of(settings):
-        found.append(f"TRANSITIONAL: {transition}")
+        warnings.append(f"TRANSITIONAL: {transition}")
     if absent := _missing(settings):  # not an error: the files may exist on the nodes' machines
         listed = ", ".join(f"{key} ({path})" for path, key in absent.items())
-        found.append(f"not checked, because they cannot be read on this machine: {listed}")
+        warnings.append(f"not checked, because they cannot be read on this machine: {listed}")
     try:
         require_driver(settings)
     except click.ClickException as missing:  # not an error: the nodes may run elsewhere
-        found.append(f"on this machine, {missing.message}")
-    return found
+        warnings.append(f"on this machine, {missing.message}")
+    return warnings
 
 
 @config.command()

@@ -100,8 +100,8 @@ def id_in(fields: Fields) -> bytes | None:
     try:
         return UUID(text).bytes
     except ValueError:
-        shown = repr(text[:60]) if text else shown_json(raw)
-        raise InvalidRequest(f"id {shown} is not a UUID: omit it, or move it into 'metadata'") from None
+        quoted = repr(text[:60]) if text else shown_json(raw)
+        raise InvalidRequest(f"id {quoted} is not a UUID: omit it, or move it into 'metadata'") from None
 
 
 def event_of(fields: Fields, id_: bytes, *, was_stored: bool = False) -> NewEvent:

@@ -97,7 +97,7 @@ async def _states(target: Target) -> list[GroupState]:
 async def states_of_groups(client: Client) -> list[GroupState]:
     """The state of every existing group, sorted by name."""
     streams = await client.list_streams(prefix=GROUPS, limit=None)
-    names = [name for one in streams if (name := group_of_stream(one.stream))]
+    names = [name for stream in streams if (name := group_of_stream(stream.stream))]
     known = [name for name in names if group_exists(await newest_type(client, name))]
     return list(await asyncio.gather(*[client.group(name).state() for name in known]))
 
@@ -145,7 +145,7 @@ def _preview(target: Target, name: str, outcome: str, partition: int | None = No
 
 
 def _as_json(state: GroupState) -> dict[str, Any]:
-    partitions = [{**one._asdict(), "lag": one.lag} for one in state.partitions]
+    partitions = [{**part._asdict(), "lag": part.lag} for part in state.partitions]
     return {
         "group": state.name,
         "paused": state.paused,
@@ -155,7 +155,7 @@ def _as_json(state: GroupState) -> dict[str, Any]:
         "partitions": partitions,
         "status": state.status,
         "last_error": state.last_error or None,
-        "failures": [{**one._asdict(), "time": one.time.isoformat()} for one in state.failures],
+        "failures": [{**failure._asdict(), "time": failure.time.isoformat()} for failure in state.failures],
     }
 
 
@@ -249,7 +249,7 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
     before, waiting = _ask(target, name, change)
     place = f"position {position} of partition {partition}"
     if before.partitions[partition].position >= position:
-        if any(one.partition == partition and one.position <= position for one in waiting):
+        if any(event.partition == partition and event.position <= position for event in waiting):
             say(f"group {name} drops the parked events up to {place} that are deleted, and no others")
         else:
             say(f"nothing was skipped: group {name} is already at or after {place}")

@@ -34,8 +34,8 @@ class MisplacedData(click.ClickException):
     exit_code = 73  # EX_CANTCREAT, as for every unusable data directory
 
     def __init__(self, misplaced: Sequence[Misplaced]) -> None:
-        moves = "".join(f"\n  {_move(one)}" for one in misplaced)
-        ids = ", ".join(one.node_id for one in misplaced)
+        moves = "".join(f"\n  {_move(store)}" for store in misplaced)
+        ids = ", ".join(store.node_id for store in misplaced)
         super().__init__(
             f"{misplaced[0].data_dir.parent} has no data of {ids}, but the current directory does. A"
             " relative data_dir is resolved against the config file's directory. Move the"
@@ -47,9 +47,9 @@ def reject_misplaced_data(settings: Settings, file: Path, node_ids: Sequence[str
     """Raise `MisplacedData` if a node would start empty although its events are in the old location."""
     if not settings.storage.traits.in_data_dir:
         return
-    found = [one for node_id in node_ids if (one := misplaced(settings, file, node_id, Path.cwd()))]
-    if found:
-        raise MisplacedData(found)
+    stores = [store for node_id in node_ids if (store := misplaced(settings, file, node_id, Path.cwd()))]
+    if stores:
+        raise MisplacedData(stores)
 
 
 def misplaced(settings: Settings, file: Path, node_id: str, here: Path) -> Misplaced | None:
@@ -67,9 +67,9 @@ def misplaced(settings: Settings, file: Path, node_id: str, here: Path) -> Mispl
     return Misplaced(node_id, candidate, wanted)
 
 
-def _move(one: Misplaced) -> str:
+def _move(store: Misplaced) -> str:
     parent, found, wanted = (
-        shlex.quote(str(path)) for path in (one.data_dir.parent, one.found, one.data_dir)
+        shlex.quote(str(path)) for path in (store.data_dir.parent, store.found, store.data_dir)
     )
-    room = f"rmdir {wanted}" if one.data_dir.exists() else f"mkdir -p {parent}"
+    room = f"rmdir {wanted}" if store.data_dir.exists() else f"mkdir -p {parent}"
     return f"{room} && mv {found} {wanted}"

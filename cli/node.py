@@ -52,7 +52,7 @@ def node(file: Path, node_id: str | None, join: tuple[str, ...], obsolete: str) 
     require_platform(settings.storage.traits)
     if node_id is None:
         node_id = _id_of_this_machine(settings, file)
-    known = [one.id for one in settings.nodes]
+    known = [node.id for node in settings.nodes]
     if node_id not in known:
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
     reject_misplaced_data(settings, file, [node_id])
@@ -70,7 +70,7 @@ def _id_of_this_machine(settings: Settings, file: Path) -> str:
     matches = nodes_named(settings, host_name)
     if len(matches) == 1:
         return matches[0].id
-    listed = ", ".join(f"{one.id} ({one.host})" for one in matches or settings.nodes)
+    listed = ", ".join(f"{node.id} ({node.host})" for node in matches or settings.nodes)
     raise click.UsageError(
         f"this machine's host name {host_name!r} matches {'several' if matches else 'none'} of the nodes in"
         f" {file}: {listed}. Choose one with --id or $ALLSOURCE_NODE_ID"

@@ -46,7 +46,7 @@ def require_terminal(otherwise: str) -> None:
         raise click.UsageError(f"cannot prompt without a terminal: {otherwise}")
 
 
-def shown(path: Path) -> str:
+def display_path(path: Path) -> str:
     """A path for display: relative if it is inside the current directory."""
     here = Path.cwd()
     return str(path.relative_to(here) if path.is_relative_to(here) else path)
@@ -61,8 +61,8 @@ def our_command(directory: Path | None = None) -> str:
     """The command that runs `allsource` in `directory`, by default the current one: its name if it is on
     the PATH, otherwise its path."""
     ours = Path(sys.executable).with_name("allsource")
-    found = shutil.which("allsource")
-    if not ours.exists() or (found is not None and ours.samefile(found)):
+    on_path = shutil.which("allsource")
+    if not ours.exists() or (on_path is not None and ours.samefile(on_path)):
         return "allsource"
     here = directory or Path.cwd()
     return shlex.quote(str(ours.relative_to(here) if ours.is_relative_to(here) else ours))

@@ -217,5 +217,5 @@ def _is_object(text: bytes) -> bool:
 
 
 def _not_an_object(beginning: bytes, place: Place) -> InvalidRequest:
-    shown = printable(beginning.splitlines()[0].decode(errors="replace"))
-    return InvalidRequest(f"{place} is not a JSON object: {shown}")
+    excerpt = printable(beginning.splitlines()[0].decode(errors="replace"))
+    return InvalidRequest(f"{place} is not a JSON object: {excerpt}")

@@ -196,12 +196,12 @@ async def _carry_out(target: Target, steps: list[Step]) -> None:
         await carry_out(client, steps)
 
 
-def _preview(steps: Sequence[Step], removal: Removal, most: int) -> list[str]:
+def _preview(steps: Sequence[Step], removal: Removal, streams_max: int) -> list[str]:
     if not steps:
         return ["nothing to remove"]
-    lines = [f"  {step.stream}: {_versions(step)}" for step in steps[:most]]
-    if len(steps) > most:
-        lines.append(f"  and {pluralize(len(steps) - most, 'more stream')}; --dry-run lists all")
+    lines = [f"  {step.stream}: {_versions(step)}" for step in steps[:streams_max]]
+    if len(steps) > streams_max:
+        lines.append(f"  and {pluralize(len(steps) - streams_max, 'more stream')}; --dry-run lists all")
     forever = ", and the streams can never be reopened" if removal.forever else ""
     return [f"{_total(steps)} will be {_DONE[removal.operation]}{forever}:", *lines]
 
@@ -364,7 +364,7 @@ def _step(stream: str, first: int, version: int, removal: Removal, selection: Se
         removal = removal._replace(before=min(removal.before, version + 1))
         versions, expected = range(first, removal.before), "any"  # later events are not affected
     elif removal.versions is not None:
-        versions = tuple(one for one in removal.versions if first <= one <= version)
+        versions = tuple(number for number in removal.versions if first <= number <= version)
         removal, expected = removal._replace(versions=versions), "any"
     if selection.expected is not None:
         expected = selection.expected
@@ -415,20 +415,22 @@ async def _first_versions(client: Client, selection: Selection, removal: Removal
 
 async def _of_tag(client: Client, tag: str) -> dict[str, int]:
     partition = partition_of_tag(tag, len((await client.cluster())["partitions"]))
-    found: dict[str, int] = {}
+    first_versions: dict[str, int] = {}
     try:
         after = ""
         while infos := await client.list_streams(partition=partition, after=after, limit=_PAGE):
-            found |= {info.stream: info.first_version for info in infos if tag_of(info.stream) == tag}
+            first_versions |= {
+                info.stream: info.first_version for info in infos if tag_of(info.stream) == tag
+            }
             after = infos[-1].stream
     except AccessDenied:  # a grant on the tag shows the streams that still have events
         start = 1
         while start:
             page = await client.read_tag(tag, from_number=start, limit=_PAGE)
             for event in page.events:
-                found.setdefault(event.stream, event.version)
+                first_versions.setdefault(event.stream, event.version)
             start = page.next_from
-    return found
+    return first_versions
 
 
 async def _for_each(items: Iterable[_T], act: Callable[[_T], Awaitable[None]]) -> None:

@@ -24,7 +24,7 @@ from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     json_option,
 )
-from allsource.cli.output import echo_json, note, say, shown, to_type
+from allsource.cli.output import display_path, echo_json, note, say, to_type
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.recovery import highest_copy, offset_above, restored
@@ -167,9 +167,9 @@ def restore(
                 transient=True,
             )
         )
-    events, point = sum(one.events for one in done), restoring.point
-    omitted = sum(one.omitted for one in done)
-    rewound = sorted({group for one in done for group in one.rewound})
+    events, point = sum(part.events for part in done), restoring.point
+    omitted = sum(part.omitted for part in done)
+    rewound = sorted({group for part in done for group in part.rewound})
     suspended = restoring.retention.policies
     obstacles = list(_missing_prerequisites(settings, file, [place.node_id for place in places]))
     if as_json:
@@ -182,11 +182,11 @@ def restore(
                 "omitted_events": omitted,
                 "rewound_groups": rewound,
                 "suspended_policies": [policy.as_json() for policy in suspended],
-                "missing": [one._asdict() for one in missing],
+                "missing": [gap._asdict() for gap in missing],
                 "ignored_replicas": {str(path): numbers for path, numbers in ignored.items()},
                 "before_start": obstacles,
                 "nodes": {place.node_id: str(place.path) for place in places},
-                "partitions": [one._asdict() for one in done],
+                "partitions": [part._asdict() for part in done],
                 **({} if archive is None else {"backup": backup_id, "warnings": warnings}),
             }
         )
@@ -228,19 +228,20 @@ def restore(
 
 def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
     """The destination of backups that the arguments name; None if they name checkpoints."""
-    for one in sources:
-        if isinstance(one, str) or (
-            not (one / "FORMAT").exists() and any((one / name).is_dir() for name in (BACKUPS, UNFINISHED))
+    for source in sources:
+        if isinstance(source, str) or (
+            not (source / "FORMAT").exists()
+            and any((source / name).is_dir() for name in (BACKUPS, UNFINISHED))
         ):
             if len(sources) > 1:
-                raise click.UsageError(f"{one} holds backups of a whole cluster; pass it alone")
-            return Archive(str(one))
+                raise click.UsageError(f"{source} holds backups of a whole cluster; pass it alone")
+            return Archive(str(source))
     return None
 
 
 def _versions(missing: Missing) -> str:
     spans = [(missing.deleted, "")] if missing.deleted else []
-    spans += [(one, " (erased)") for one in missing.erased]
+    spans += [(span, " (erased)") for span in missing.erased]
     listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
     is_one = len(spans) == 1 and spans[0][0][0] == spans[0][0][1]
     return f"version{'' if is_one else 's'} {', '.join(listed)}"
@@ -271,9 +272,9 @@ def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[st
         from allsource.cli.certs.checking import check
         from allsource.cli.certs.places import places_of
 
-        found = check(places_of(file), node_ids, datetime.now(UTC))
-        if faults := [fault for one in found for fault in one.faults]:
-            yield from (f"{shown(fault.path)} {fault.trouble}" for fault in faults)
+        results = check(places_of(file), node_ids, datetime.now(UTC))
+        if faults := [fault for findings in results for fault in findings.faults]:
+            yield from (f"{display_path(fault.path)} {fault.trouble}" for fault in faults)
             yield (
                 "Certificates contain the `cluster_name`. Either copy the old cluster's certificates and"
                 " keep its name, or name new files in the section `tls`, run"

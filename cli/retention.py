@@ -139,13 +139,13 @@ def set_(
         raise click.UsageError(str(error)) from None
     stored = run_loop(_read(target))
     old = stored.policies
-    new = list(policies_of({**{one.prefix: one for one in old}, prefix: policy}.values()))
+    new = list(policies_of({**{other.prefix: other for other in old}, prefix: policy}.values()))
     if new == old:
         say(f"the policy for {prefix!r} already has these limits")
         if stored.suspended:
             say(SUSPENSION)
         return 0
-    for replaced in (one for one in old if one.prefix == prefix):
+    for replaced in (other for other in old if other.prefix == prefix):
         say(f"replaces the policy {replaced.describe()}")
     say(f"new policy: {policy.describe()}")
     if _change(target, stored, new, [prefix], asks=not yes, dry_run=dry_run):
@@ -163,7 +163,7 @@ def remove(target: Target, prefix: str | None, named: str | None, yes: bool, dry
     """
     prefix = _one_prefix(prefix, named)
     stored = run_loop(_read(target))
-    new = [one for one in stored.policies if one.prefix != prefix]
+    new = [other for other in stored.policies if other.prefix != prefix]
     if new == stored.policies:
         raise NotFound(f"no policy has the prefix {prefix!r}; `{to_type('retention', 'list')}` shows them")
     if successor := policy_for(tuple(new), prefix):
@@ -195,7 +195,7 @@ def resume(target: Target, yes: bool, dry_run: bool) -> int:
 
 
 def _one_prefix(argument: str | None, option: str | None) -> str:
-    given = [one for one in (argument, option) if one is not None]
+    given = [prefix for prefix in (argument, option) if prefix is not None]
     if len(given) != 1:
         raise click.UsageError("name one PREFIX; '' means all streams")
     return given[0]
@@ -247,7 +247,8 @@ def _show(preview: dict[str, Any], partitions: int) -> None:
     """A node of release 0.3 examines only its own replicas, and reports fewer fields."""
     effects, examined = preview["effects"], preview["partitions_examined"]
     events, streams, held, parked = (
-        sum(one.get(key, 0) for one in effects) for key in ("events", "streams", "held", "held_by_parked")
+        sum(effect.get(key, 0) for effect in effects)
+        for key in ("events", "streams", "held", "held_by_parked")
     )
     bound = "at most " if preview.get("is_upper_bound") else ""
     when = "once retention is resumed" if preview.get("suspended") else "now"

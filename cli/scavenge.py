@@ -52,7 +52,7 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
     if wait and dry_run:
         raise click.UsageError("--dry-run starts nothing, so there is nothing to --wait for")
     nodes = run_loop(_run(target, starts=not dry_run, waits=wait))
-    checkpoints = [one for node in nodes for one in node.report.get("checkpoints", ())]
+    checkpoints = [checkpoint for node in nodes for checkpoint in node.report.get("checkpoints", ())]
     has_problems = any(node.problems for node in nodes)
     ok = not has_problems and not (wait and checkpoints)
     if as_json:
@@ -165,10 +165,10 @@ async def _scavenge(target: Target, status: ClusterStatus, *, starts: bool, wait
             await asyncio.gather(*(node.begin(admin, starts=is_request) for node in nodes))
         if waits:
             following = asyncio.gather(*(node.follow(admin) for node in nodes))
-            shown = ""
+            last_line = ""
             while not (await asyncio.wait([following], timeout=PROGRESS_S))[0]:
-                if (line := _progress(nodes)) != shown:
-                    note(shown := line)
+                if (line := _progress(nodes)) != last_line:
+                    note(last_line := line)
             await following
     return nodes
 

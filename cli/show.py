@@ -38,15 +38,15 @@ def tag_line(event: Event) -> str:
 
 def _line(begin: str, event: Event) -> str:
     text = _text(event.data, binary=event.encoding == BINARY)
-    shown = printable(text) if text is not None else f"base64:{base64.b64encode(event.data).decode()}"
+    data = printable(text) if text is not None else f"base64:{base64.b64encode(event.data).decode()}"
     if event.erased:
-        shown = "(erased)"
-    return "\t".join((begin, rfc3339(event.timestamp_us), printable(event.type), shown))
+        data = "(erased)"
+    return "\t".join((begin, rfc3339(event.timestamp_us), printable(event.type), data))
 
 
 def event_json(event: Event) -> str:
     """The event as one line of JSON. Data that is not JSON is base64-encoded and labelled so."""
-    facts = {
+    fields = {
         "id": str(event.uuid),
         "stream": event.stream,
         "version": event.version,
@@ -57,7 +57,7 @@ def event_json(event: Event) -> str:
         "timestamp": rfc3339(event.timestamp_us),
         **({"erased": True} if event.erased else {}),
     }
-    members = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in facts.items()]
+    members = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in fields.items()]
     members += _json_members("data", "encoding", event.data, binary=event.encoding == BINARY)
     members += _json_members("metadata", "metadata_encoding", event.metadata, binary=False)
     return "{" + ", ".join(members) + "}"

@@ -189,9 +189,9 @@ def _read(node: str, view: object) -> NodeSecurity:
 
 def next_steps(nodes: Sequence[NodeSecurity]) -> list[str]:
     """What the operator can do next, or must wait for."""
-    if unknown := [one.node for one in nodes if one.error]:
+    if unknown := [node.node for node in nodes if node.error]:
         return [f"wait: the callers of {', '.join(unknown)} are unknown"]
-    if len({(one.tls_mode, one.auth_mode) for one in nodes}) > 1:
+    if len({(node.tls_mode, node.auth_mode) for node in nodes}) > 1:
         return ["wait: the nodes are in different modes; finish the rolling restart"]
     steps = []
     if nodes[0].tls_mode == "allow":
@@ -204,8 +204,8 @@ def next_steps(nodes: Sequence[NodeSecurity]) -> list[str]:
 
 
 def _when_gone(nodes: Sequence[NodeSecurity], callers: str, setting: str) -> str:
-    calls = [calls for one in nodes for calls in one.insecure_calls if calls["kind"].startswith(callers)]
-    quiet_s = min((one["quiet_s"] for one in calls if one["total"]), default=None)
+    calls = [calls for node in nodes for calls in node.insecure_calls if calls["kind"].startswith(callers)]
+    quiet_s = min((counts["quiet_s"] for counts in calls if counts["total"]), default=None)
     if quiet_s is not None and quiet_s < RECENT_S:
         return f"wait: {callers} callers were seen in the last {RECENT_S} s; {setting} would reject them"
     since = "since the nodes started" if quiet_s is None else f"for {quiet_s} s"
@@ -214,24 +214,24 @@ def _when_gone(nodes: Sequence[NodeSecurity], callers: str, setting: str) -> str
 
 def security_json(nodes: Sequence[NodeSecurity]) -> dict[str, Any]:
     """The same as `echo_security` prints, as JSON."""
-    return {"nodes": [one._asdict() for one in nodes], "next_steps": next_steps(nodes)}
+    return {"nodes": [node._asdict() for node in nodes], "next_steps": next_steps(nodes)}
 
 
 def echo_security(nodes: Sequence[NodeSecurity]) -> None:
     """Print each node's modes, the callers that a stricter mode would reject, and the next step."""
-    modes = [[one.node, one.tls_mode or "?", one.auth_mode or "?", one.error] for one in nodes]
+    modes = [[node.node, node.tls_mode or "?", node.auth_mode or "?", node.error] for node in nodes]
     echo_table("", ("node", "tls", "auth", ""), modes)
     rows = [
         [
-            one.node,
+            node.node,
             _CALLERS.get(calls["kind"], calls["kind"]),
             str(calls["open"]),
             str(calls["total"]),
             "now" if calls["open"] else f"{calls['quiet_s']} s ago",
             ", ".join(calls["sources"]),
         ]
-        for one in nodes
-        for calls in one.insecure_calls
+        for node in nodes
+        for calls in node.insecure_calls
         if calls["total"]
     ]
     if rows:

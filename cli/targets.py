@@ -45,8 +45,8 @@ class Duration(click.FloatRange):
         self._unit_s = unit_s
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        if found := _WITH_UNIT.fullmatch(str(value).strip()):
-            amount, unit = float(found[1]), found[2]
+        if match := _WITH_UNIT.fullmatch(str(value).strip()):
+            amount, unit = float(match[1]), match[2]
             value = (amount / 1000 if unit == "ms" else amount * _SECONDS[unit[0]]) / self._unit_s
         try:
             float(value)

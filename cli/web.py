@@ -77,7 +77,7 @@ async def ask_together(
 ) -> None:
     """Run requests concurrently. Once `has_enough` holds, the others have `grace_s` to finish, so a slow
     cluster gets all the time of its requests, and one silent node does not."""
-    tasks = [asyncio.create_task(one) for one in requests]
+    tasks = [asyncio.create_task(request) for request in requests]
     running, end = set(tasks), None
     loop = asyncio.get_running_loop()
     try:

@@ -65,7 +65,7 @@ class Archive:
 
     def ids(self, folder: str = BACKUPS) -> list[str]:
         """The ids of the manifests in `BACKUPS` or `UNFINISHED`, oldest first."""
-        return sorted(found[1] for name in self.store.sizes(folder) if (found := _MANIFEST.fullmatch(name)))
+        return sorted(match[1] for name in self.store.sizes(folder) if (match := _MANIFEST.fullmatch(name)))
 
     def complete(self, wanted: str | None = None) -> list[str]:
         """The ids of the complete backups. Raises `InvalidRequest` if there is none, or not `wanted`."""
@@ -80,14 +80,14 @@ class Archive:
 
     def history(self) -> list[tuple[str, str]]:
         """The id and the folder of every manifest, oldest first."""
-        folders = {one: folder for folder in (UNFINISHED, BACKUPS) for one in self.ids(folder)}
+        folders = {backup_id: folder for folder in (UNFINISHED, BACKUPS) for backup_id in self.ids(folder)}
         return sorted(folders.items())
 
     def lost(self) -> list[str]:
         """The ids of backups after all known ones that have segments but no manifest."""
-        found = {match[1] for name in self.store.sizes(SEGMENTS) if (match := _SEGMENT.fullmatch(name))}
+        ids = {match[1] for name in self.store.sizes(SEGMENTS) if (match := _SEGMENT.fullmatch(name))}
         newest = max((_number(backup_id) for backup_id, _ in self.history()), default=0)
-        return sorted(backup_id for backup_id in found if _number(backup_id) > newest)
+        return sorted(backup_id for backup_id in ids if _number(backup_id) > newest)
 
     def manifest(self, backup_id: str, folder: str = BACKUPS) -> Manifest:
         """Raises `Corrupt`."""
@@ -148,7 +148,10 @@ class Archive:
         for backup_id in ids[-keep:]:
             advice = "nothing was removed. Take a backup with --full, and keep only that"
             self.check_present(self.manifest(backup_id).segments(), advice)
-        backups, unfinished = ids[:-keep], [one for one in self.ids(UNFINISHED) if one <= ids[-1]]
+        backups, unfinished = (
+            ids[:-keep],
+            [backup_id for backup_id in self.ids(UNFINISHED) if backup_id <= ids[-1]],
+        )
         return Pruning(backups, unfinished, self._unused(backups, unfinished))
 
     def prune(self, plan: Pruning) -> Pruning:
@@ -172,9 +175,11 @@ class Archive:
                     kept.append(self.manifest(backup_id, folder))
                     if folder == BACKUPS:
                         taken_us = as_microseconds(read_time(kept[-1].taken))
-        segments = {one.name: one for manifest in kept for one in manifest.segments()}
+        segments = {segment.name: segment for manifest in kept for segment in manifest.segments()}
         unlisted = any(map(_SEGMENT.fullmatch, sizes.keys() - segments.keys() - plan.files.keys()))
-        if unlisted and any(any(one.deletion) for one in segments.values()):  # of an unfinished backup
+        if unlisted and any(
+            any(segment.deletion) for segment in segments.values()
+        ):  # of an unfinished backup
             return Remains(True, 0)
         since_us = deleted_since(kept)
         return Remains(False, taken_us) if since_us is None else Remains(True, min(since_us, taken_us))
@@ -183,18 +188,18 @@ class Archive:
         """The segments that nothing needs but these manifests. The order of the listings matters: a backup
         creates its unfinished manifest, then segments, then its manifest, and then removes the first."""
         sizes = self.store.sizes(SEGMENTS)
-        running = [one for one in self.ids(UNFINISHED) if one not in unfinished]
+        running = [backup_id for backup_id in self.ids(UNFINISHED) if backup_id not in unfinished]
         used: set[str] = set()
         for backup_id in running:
             with suppress(FileNotFoundError):
-                used.update(one.name for one in self.manifest(backup_id, UNFINISHED).segments())
+                used.update(segment.name for segment in self.manifest(backup_id, UNFINISHED).segments())
         for backup_id in self.ids():
             if backup_id not in backups:
-                used.update(one.name for one in self.manifest(backup_id).segments())
+                used.update(segment.name for segment in self.manifest(backup_id).segments())
         return {
             name: size
             for name, size in sizes.items()
-            if name not in used and (found := _SEGMENT.fullmatch(name)) and found[1] not in running
+            if name not in used and (match := _SEGMENT.fullmatch(name)) and match[1] not in running
         }
 
 

@@ -69,15 +69,15 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
     archive = Archive(destination)
     with showing("copied", "positions") as line:
         taken = run_loop(take_backup(target, archive, full=full, progress=line.passed))
-    facts = _facts(taken.manifest)
+    summary = _summary(taken.manifest)
     may_hold_deleted = deleted_since([taken.manifest]) is not None
     if as_json:
         copied = {"copied_bytes": taken.copied_bytes, "resumed": taken.resumed}
-        echo_json({**facts, **copied, "may_hold_deleted": may_hold_deleted})
+        echo_json({**summary, **copied, "may_hold_deleted": may_hold_deleted})
     else:
         say(
-            f"backup {facts['id']} is complete: {pluralize(facts['positions'], 'position')},"
-            f" {_mib(facts['size_bytes'])} MiB in {destination}, of which {_mib(taken.copied_bytes)} MiB"
+            f"backup {summary['id']} is complete: {pluralize(summary['positions'], 'position')},"
+            f" {_mib(summary['size_bytes'])} MiB in {destination}, of which {_mib(taken.copied_bytes)} MiB"
             " were copied now"
         )
     if may_hold_deleted and (full or taken.resumed):
@@ -139,20 +139,22 @@ def list_backups(destination: str, as_json: bool) -> int:
     a restore of the backup reads. Each event has a position, and so has each system record and each deleted
     event.
     """
-    archive, found = Archive(destination), list[dict[str, Any]]()
+    archive, backups = Archive(destination), list[dict[str, Any]]()
     for backup_id, folder in archive.history():
         try:
             state = "complete" if folder == BACKUPS else "unfinished"
-            found.append({**_facts(archive.manifest(backup_id, folder)), "state": state})
+            backups.append({**_summary(archive.manifest(backup_id, folder)), "state": state})
         except Corrupt:
-            found.append({"id": backup_id, "state": "damaged"})
+            backups.append({"id": backup_id, "state": "damaged"})
         except FileNotFoundError:  # another command has just completed or removed it
             continue
     if as_json:
-        echo_json({"backups": found})
-    elif found:
+        echo_json({"backups": backups})
+    elif backups:
         echo_table(
-            "", ("backup", "state", "taken", "cluster", "chain", "positions", "MiB"), list(map(_row, found))
+            "",
+            ("backup", "state", "taken", "cluster", "chain", "positions", "MiB"),
+            list(map(_row, backups)),
         )
     else:
         say(f"{destination} holds no backup")
@@ -174,13 +176,18 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     with showing("verified", "positions") as line:
         faults = archive.verify([wanted] if wanted else ids, line.passed)
     if wanted is None:
-        faults |= {one: [f"{BACKUPS}/{one}.json is missing"] for one in archive.lost()}
+        faults |= {backup_id: [f"{BACKUPS}/{backup_id}.json is missing"] for backup_id in archive.lost()}
     is_intact = not any(faults.values())
     if as_json:
-        echo_json({"ok": is_intact, "backups": [{"id": one, "faults": faults[one]} for one in faults]})
+        echo_json(
+            {
+                "ok": is_intact,
+                "backups": [{"id": backup_id, "faults": faults[backup_id]} for backup_id in faults],
+            }
+        )
     else:
-        for backup_id, found in faults.items():
-            say(f"backup {backup_id} is {'damaged: ' + '; '.join(found) if found else 'intact'}")
+        for backup_id, problems in faults.items():
+            say(f"backup {backup_id} is {'damaged: ' + '; '.join(problems) if problems else 'intact'}")
     return int(not is_intact)
 
 
@@ -270,7 +277,7 @@ def showing(doing: str, things: str = "events") -> Iterator[ProgressLine]:
         line.end()
 
 
-def _facts(manifest: Manifest) -> dict[str, Any]:
+def _summary(manifest: Manifest) -> dict[str, Any]:
     return {
         "id": manifest.id,
         "taken": manifest.taken or None,
@@ -283,9 +290,9 @@ def _facts(manifest: Manifest) -> dict[str, Any]:
     }
 
 
-def _row(facts: dict[str, Any]) -> list[str]:
-    names = [facts.get(key) or "" for key in ("id", "state", "taken", "cluster", "chain")]
-    return [*names, f"{facts.get('positions', 0):,}", _mib(facts.get("size_bytes", 0))]
+def _row(summary: dict[str, Any]) -> list[str]:
+    names = [summary.get(key) or "" for key in ("id", "state", "taken", "cluster", "chain")]
+    return [*names, f"{summary.get('positions', 0):,}", _mib(summary.get("size_bytes", 0))]
 
 
 def _mib(size: int) -> str:

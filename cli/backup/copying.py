@@ -290,7 +290,7 @@ class _Copy:
         self._failures.clear()
         missing = sum(index - self._manifest.end(p).index for p, (index, _) in enumerate(cut))
         self._indexes_wanted = self._indexes_read + missing
-        tasks = [asyncio.create_task(self._extend(p, *one)) for p, one in enumerate(cut)]
+        tasks = [asyncio.create_task(self._extend(p, *end)) for p, end in enumerate(cut)]
         try:
             are_exact = await asyncio.gather(*tasks)
         finally:
@@ -329,11 +329,11 @@ class _Copy:
                 as_of = max(as_of, page.rewritten_as_of, new[-1].index)
             if new:
                 self._indexes_read += new[-1].index - end.index
-                self._progress(sum(one.count for one in new), self._indexes_read / self._indexes_wanted)
+                self._progress(sum(entry.count for entry in new), self._indexes_read / self._indexes_wanted)
                 end = LogEnd.at(new[-1], history_at(lineage_of(page.lineage), new[-1].index))
                 entries += new
                 cleared.append(page.cleared_before)
-                size += sum(len(one.record) for one in new)
+                size += sum(len(entry.record) for entry in new)
             if entries and (size >= SEGMENT_BYTES or end.index >= last):
                 times, indexes = zip(*cleared, strict=True)
                 await self._store(partition, entries, end, as_of, (min(times), min(indexes)))

@@ -112,10 +112,10 @@ def deleted_since(manifests: Iterable[Manifest]) -> int | None:
             logs.setdefault(partition, []).extend(log)
     times = []
     for log in logs.values():
-        if deletions := [one.deletion for one in log if any(one.deletion)]:
+        if deletions := [segment.deletion for segment in log if any(segment.deletion)]:
             # A forced recovery uses indexes again, so a later time counts too.
             newest_us, highest = map(max, zip(*deletions, strict=True))
-            cleared = (one.cleared_before for one in log)
+            cleared = (segment.cleared_before for segment in log)
             times += [time_us for time_us, index in cleared if highest >= index or newest_us > time_us]
     return min(times, default=None)
 
@@ -157,18 +157,20 @@ def encode_segment(
     cleared_before: tuple[int, int],
 ) -> tuple[Segment, bytes]:
     """The description and the content of a segment file."""
-    content = b"".join(part for one in entries for part in (_LENGTH.pack(len(one.record)), one.record))
+    content = b"".join(
+        part for entry in entries for part in (_LENGTH.pack(len(entry.record)), entry.record)
+    )
     first = entries[0].first_index
-    configurations = [Configuration.decode(one.payload()) for one in entries if one.kind == CONFIG]
-    rewritten = next((one.first_index for one in entries if may_be_rewritten(one)), 0)
+    configurations = [Configuration.decode(entry.payload()) for entry in entries if entry.kind == CONFIG]
+    rewritten = next((entry.first_index for entry in entries if may_be_rewritten(entry)), 0)
     segment = Segment(
         f"{SEGMENTS}/{backup_id}-{entries[0].partition}-{first}.log",
         len(content),
         sha256(content).hexdigest(),
         first,
         end,
-        max((copy_of(name) for one in configurations for name in one.members()), default=0),
-        max(((one.timestamp_us, one.index) for one in entries if _deletes(one)), default=(0, 0)),
+        max((copy_of(name) for config in configurations for name in config.members()), default=0),
+        max(((entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)), default=(0, 0)),
         rewritten,
         rewritten_as_of if rewritten else 0,
         cleared_before,
@@ -191,7 +193,7 @@ def may_be_rewritten(entry: Entry) -> bool:
     """Whether scavenging may have changed the entry. It has not if it holds only whole deletion records."""
     return entry.needs_deletions and (
         entry.kind == GAP
-        or not all(one.marks and one.marks[0].name.startswith(DELETION_MARKS) for one in entry.appends)
+        or not all(part.marks and part.marks[0].name.startswith(DELETION_MARKS) for part in entry.appends)
     )
 
 

@@ -59,15 +59,17 @@ class BackupRestore(Restore):
             raise InvalidRequest(f"the backup begins after {rfc3339(until_us)}; pass a later time")
         if until_us is not None and until_us > as_microseconds(read_time(manifest.taken)):
             self.warnings.append(f"the backup was taken at {manifest.taken}, and holds nothing later")
-        archive.check_present([one for p in partitions for one in self._segments(p)], _ADVICE)
-        self._later = self._later_deletions([one for one in ids if one > manifest.id], undelete=undelete)
+        archive.check_present([segment for p in partitions for segment in self._segments(p)], _ADVICE)
+        self._later = self._later_deletions(
+            [backup_id for backup_id in ids if backup_id > manifest.id], undelete=undelete
+        )
         for partition, later in self._later.items():
             for segment in self._segments(partition):
                 for entry in takewhile(
-                    lambda one: one.index <= ends[one.partition], self._entries(segment)
+                    lambda entry: entry.index <= ends[entry.partition], self._entries(segment)
                 ):
                     later.read_restored(entry)
-        self.missing = sorted(one for later in self._later.values() for one in later.missing())
+        self.missing = sorted(gap for later in self._later.values() for gap in later.missing())
 
     def _choose(self, ids: list[str], until_us: int | None) -> Manifest:
         """An older backup is preferred for a point in time, because less of it was scavenged."""
@@ -101,7 +103,10 @@ class BackupRestore(Restore):
     def _is_scavenged(self, partition: int) -> bool:
         """Whether records after the restore point may have removed something from the entries before it."""
         end = self._ends[partition].index
-        return any(0 < one.rewritten <= end < one.rewritten_as_of for one in self.manifest.logs[partition])
+        return any(
+            0 < segment.rewritten <= end < segment.rewritten_as_of
+            for segment in self.manifest.logs[partition]
+        )
 
     def _later_deletions(self, later_ids: list[str], *, undelete: bool) -> dict[int, LaterDeletions]:
         """By partition, the deletions after the restore point that affect the result. Without `undelete`,
@@ -115,7 +120,9 @@ class BackupRestore(Restore):
         deleting = [
             partition
             for partition, end in enumerate(self._ends)
-            if any(_deletes_after(one, end) for manifest in known for one in manifest.logs[partition])
+            if any(
+                _deletes_after(segment, end) for manifest in known for segment in manifest.logs[partition]
+            )
         ]
         scavenged = [partition for partition in range(len(self._ends)) if self._is_scavenged(partition)]
         if scavenged:
@@ -130,26 +137,35 @@ class BackupRestore(Restore):
                     f"{_deleted_in(deleting)}. Those that the backup still holds are readable"
                     f" again{earlier}; repeat the deletions that still apply"
                 )
-            return {one: self._read_later(one, known[:1], undelete) for one in deleting if one in scavenged}
-        found = {one: self._read_later(one, known, undelete) for one in deleting}
-        policies = self._every_policy(known[-1]) if found else ()
+            return {
+                partition: self._read_later(partition, known[:1], undelete)
+                for partition in deleting
+                if partition in scavenged
+            }
+        by_backup = {partition: self._read_later(partition, known, undelete) for partition in deleting}
+        policies = self._every_policy(known[-1]) if by_backup else ()
         if by_users := [
             partition
-            for partition, later in found.items()
-            if not (later.only_truncates and all(policy_for(policies, one) for one in later.states))
+            for partition, later in by_backup.items()
+            if not (later.only_truncates and all(policy_for(policies, stream) for stream in later.states))
         ]:
             raise InvalidRequest(
                 f"{_deleted_in(by_users)}, and the restore would make them readable again. Pass --undelete"
                 " to accept that"
             )
-        return found
+        return by_backup
 
     def _read_later(self, partition: int, manifests: list[Manifest], undelete: bool) -> LaterDeletions:
         later, end = LaterDeletions(partition, len(self._ends), undelete=undelete), self._ends[partition]
         own = self.manifest.logs[partition]
-        last = max((one.end.index for one in own if _deletes_after(one, end)), default=0)
-        following = [one for one in own if end.index < one.end.index <= last]
-        newer = [one for each in manifests for one in each.logs[partition] if _deletes_after(one, end)]
+        last = max((segment.end.index for segment in own if _deletes_after(segment, end)), default=0)
+        following = [segment for segment in own if end.index < segment.end.index <= last]
+        newer = [
+            segment
+            for each in manifests
+            for segment in each.logs[partition]
+            if _deletes_after(segment, end)
+        ]
         for segment in dict.fromkeys([*following, *newer]):
             is_same_backup = segment in following
             for entry in self._entries(segment):
@@ -175,7 +191,11 @@ class BackupRestore(Restore):
         return max(segment.highest_copy for segment in self.manifest.segments())
 
     def _segments(self, partition: int) -> list[Segment]:
-        return [one for one in self.manifest.logs[partition] if one.first <= self.point.ends[partition]]
+        return [
+            segment
+            for segment in self.manifest.logs[partition]
+            if segment.first <= self.point.ends[partition]
+        ]
 
     def _entries(self, segment: Segment) -> Iterator[Entry]:
         try:

@@ -62,12 +62,12 @@ class Directory:
         self._path = path
 
     def sizes(self, folder: str) -> dict[str, int]:
-        found = {}
+        sizes = {}
         with suppress(FileNotFoundError), os.scandir(self._path / folder) as files:
             for file in files:
                 with suppress(FileNotFoundError):  # another process has just renamed or removed it
-                    found[f"{folder}/{file.name}"] = file.stat().st_size
-        return found
+                    sizes[f"{folder}/{file.name}"] = file.stat().st_size
+        return sizes
 
     def read(self, name: str) -> bytes:
         return (self._path / name).read_bytes()
@@ -105,9 +105,9 @@ class Bucket:
                 Bucket=self._bucket, Prefix=f"{self._prefix}{folder}/"
             )
             return {
-                one["Key"].removeprefix(self._prefix): one["Size"]
+                item["Key"].removeprefix(self._prefix): item["Size"]
                 for page in pages
-                for one in page.get("Contents", ())
+                for item in page.get("Contents", ())
             }
 
     def read(self, name: str) -> bytes:

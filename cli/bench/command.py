@@ -132,19 +132,19 @@ def bench(
         else:
             scratch = stack.enter_context(Scratch(config, "bench", backend=backend, within=directory))
             path, place = scratch.config, scratch.directory
-        facts = machine_facts(load_settings(path), place, seconds)
+        setup = machine_facts(load_settings(path), place, seconds)
         if grow_to:
             grown = run_loop(_with_cluster(path, seconds, lambda work: grow(work, grow_to, minutes)))
-            _print_growth(facts, grown, json_=json_, markdown_=markdown_)
+            _print_growth(setup, grown, json_=json_, markdown_=markdown_)
             return 0
         work = partial(_run, names=chosen, rounds=rounds)
         results = run_loop(_with_cluster(path, seconds, work, running=running))
     if json_:
-        echo_json({"facts": facts, "results": [as_json(measured) for measured in results]})
+        echo_json({"facts": setup, "results": [as_json(measured) for measured in results]})
     elif markdown_:
-        echo(printable_lines(markdown(facts, COLUMNS, [row(measured) for measured in results])))
+        echo(printable_lines(markdown(setup, COLUMNS, [row(measured) for measured in results])))
     else:
-        for name, value in facts.items():
+        for name, value in setup.items():
             say(f"{name}: {value}")
         echo_table("", COLUMNS, [row(measured) for measured in results])
     if before is not None and not json_:
@@ -153,15 +153,15 @@ def bench(
 
 
 def _print_growth(
-    facts: dict[str, str], grown: list[GrowthResult], *, json_: bool, markdown_: bool
+    setup: dict[str, str], grown: list[GrowthResult], *, json_: bool, markdown_: bool
 ) -> None:
-    rows = [one.row() for one in grown]
+    rows = [result.row() for result in grown]
     if json_:
-        echo_json({"facts": facts, "growth": [one.as_json() for one in grown]})
+        echo_json({"facts": setup, "growth": [result.as_json() for result in grown]})
     elif markdown_:
-        echo(printable_lines(markdown(facts, GROWTH, rows)))
+        echo(printable_lines(markdown(setup, GROWTH, rows)))
     else:
-        for name, value in facts.items():
+        for name, value in setup.items():
             say(f"{name}: {value}")
         echo_table("", GROWTH, rows)
 
@@ -175,28 +175,28 @@ async def _with_cluster(
         if adopted is None:
             await cluster.start_all()
         async with connect(cluster.settings) as client:
-            found = await work(Bench(client, cluster, list(cluster.nodes.values()), seconds))
+            result = await work(Bench(client, cluster, list(cluster.nodes.values()), seconds))
         if adopted is None:
             await cluster.stop()
-        return found
+        return result
 
 
 async def _run(bench: Bench, *, names: list[str], rounds: int) -> list[WorkloadResult]:
-    found: dict[str, list[WorkloadResult]] = {name: [] for name in names}
+    results: dict[str, list[WorkloadResult]] = {name: [] for name in names}
     for _ in range(rounds):
         for name in names:
             note(f"{name}: {(WORKLOADS[name].__doc__ or '').splitlines()[0]}")
-            found[name].append(await WORKLOADS[name](bench))
-    return [median_round(measured) for measured in found.values()]
+            results[name].append(await WORKLOADS[name](bench))
+    return [median_round(measured) for measured in results.values()]
 
 
 def _adopted(config: Path) -> dict[str, Node]:
     """The running nodes if all are on this machine, otherwise none, because their CPU times are summed."""
-    found: dict[str, Node] = {}
+    nodes: dict[str, Node] = {}
     with contextlib.suppress(LookupError):
         for node in load_settings(config).nodes:
-            found[node.id] = AdoptedNode(node, config)
-        return found
+            nodes[node.id] = AdoptedNode(node, config)
+        return nodes
     return {}
 
 
@@ -252,7 +252,7 @@ _COMPARED = ("per_second", "p50_ms", "p99_ms", "server_cpu_s_per_1000", "client_
 def earlier_metrics(name: str, text: str) -> dict[str, dict[str, Any]]:
     """The results in what `--json` printed, by workload; `name` is the file's."""
     try:
-        return {one["workload"]: one for one in json.loads(text)["results"]}
+        return {result["workload"]: result for result in json.loads(text)["results"]}
     except (ValueError, TypeError, KeyError) as error:
         raise click.BadParameter(
             f"{name} is not what `allsource bench --json` prints ({error!r})", param_hint="--against"
@@ -271,9 +271,9 @@ def _ratio(today: float | None, earlier: object) -> str:
     return f"{today / earlier:.2f}"
 
 
-def markdown(facts: Mapping[str, str], columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def markdown(setup: Mapping[str, str], columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """The setup and results as Markdown."""
-    lines = [f"- {name}: {value}" for name, value in facts.items()]
+    lines = [f"- {name}: {value}" for name, value in setup.items()]
     return "\n".join([*lines, "", markdown_table(columns, rows)])
 
 

@@ -56,13 +56,13 @@ COLUMNS = (
 
 def sizes(context: click.Context, option: click.Parameter, value: str | None) -> list[int]:
     """Parse increasing event counts such as `100k,1M,10M`."""
-    found = []
+    counts = []
     for word in (value or "").lower().split(",") if value is not None else ():
         digits, unit = (word[:-1], _UNITS[word[-1]]) if word[-1:] in _UNITS else (word, 1)
-        found.append(int(digits) * unit if digits.isdecimal() else 0)
-    if 0 in found or found != sorted(set(found)):
+        counts.append(int(digits) * unit if digits.isdecimal() else 0)
+    if 0 in counts or counts != sorted(set(counts)):
         raise click.BadParameter(f"{value!r} is not a list of increasing sizes such as 100k,1M,10M")
-    return found
+    return counts
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,15 +125,15 @@ def _figures(measured: WorkloadResult) -> dict[str, float | None]:
 async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[GrowthResult]:
     """Fill the cluster to each size and measure. After `minutes`, the size reached is the last one."""
     growth, end = Growth(bench), time.monotonic() + 60 * minutes
-    found = []
+    results = []
     for size in wanted:
         note(f"filling up to {pluralize(size, 'event')}")
         await growth.fill(size, end)
-        found.append(await growth.measure())
-        if found[-1].events < size:
-            note(f"time is up: {show_rate(found[-1].events)} of {pluralize(size, 'event')} stored")
+        results.append(await growth.measure())
+        if results[-1].events < size:
+            note(f"time is up: {show_rate(results[-1].events)} of {pluralize(size, 'event')} stored")
             break
-    return found
+    return results
 
 
 async def _wait_until_idle(bench: Bench) -> None:

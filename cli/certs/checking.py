@@ -17,7 +17,7 @@ from cryptography import x509
 from allsource.cli.certs.files import BadFile, read_certificates, read_key
 from allsource.cli.certs.inspection import date_problem, name_problems
 from allsource.cli.certs.places import Side, TlsPaths
-from allsource.cli.output import shown, to_type
+from allsource.cli.output import display_path, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.sockets.pem import for_openssl
 from allsource.cluster.transport.tls_probe import greet
@@ -93,7 +93,7 @@ class Findings:
 def check(places: TlsPaths, node_ids: Sequence[str], now: datetime) -> list[Findings]:
     """Check the trusted CAs and the certificates of these nodes (by default all)."""
     authorities = [_check_authorities(places, side, now) for side in places.sides]
-    usable = {one.path for one in authorities[0].seen}
+    usable = {checked.path for checked in authorities[0].seen}
     return [
         *authorities,
         *(_check_node(places, node, usable, now) for node in places.nodes(node_ids)),
@@ -104,7 +104,7 @@ def _check_authorities(places: TlsPaths, side: Side, now: datetime) -> Findings:
     findings = Findings(f"trusted for {side}", f"run: {to_type('certs', 'init', places.file)}")
     for path in places.trusted(side):
         known = findings.read(read_certificates, path) or []
-        troubles = [date_problem(one, now) for one in known]
+        troubles = [date_problem(certificate, now) for certificate in known]
         # An expiring CA can be dropped if another one stays valid.
         command = "drop-authority" if None in troubles else "new-authority"
         for one, trouble in zip(known, troubles, strict=True):
@@ -129,10 +129,12 @@ def _check_node(places: TlsPaths, node: NodeSettings, authorities: set[Path], no
                 findings.add_fault(cert, trouble)
     if private is not None and is_open_to_others(key):
         mode = stat.S_IMODE(key.stat().st_mode)
-        findings.add_fault(key, f"can be read by others (mode {mode:04o})", f"run: chmod 600 {shown(key)}")
+        findings.add_fault(
+            key, f"can be read by others (mode {mode:04o})", f"run: chmod 600 {display_path(key)}"
+        )
     if chain is not None and private is not None:
         if private.public_key() != chain[0].public_key():
-            findings.add_fault(key, f"is not the key of {shown(cert)}")
+            findings.add_fault(key, f"is not the key of {display_path(cert)}")
         else:
             for code, trouble in _refusals(cert, key, authorities):
                 if code not in _DATES or date_problem(chain[0], now) is None:
@@ -155,7 +157,7 @@ def _refusals(cert: Path, key: Path, authorities: set[Path]) -> Iterator[tuple[i
 
 def _in_words(error: ssl.SSLCertVerificationError, trusted: Path) -> str:
     if error.verify_code in _UNKNOWN:
-        return f"is not signed by any CA in {shown(trusted)}"
+        return f"is not signed by any CA in {display_path(trusted)}"
     if error.verify_code == _PURPOSE:
         return "needs an extended key usage that allows both server and client authentication"
     return f"is rejected: {error.verify_message}"

@@ -22,7 +22,7 @@ from allsource.cli.options import (
     json_option,
     yes_option,
 )
-from allsource.cli.output import echo, echo_json, echo_table, say, shown
+from allsource.cli.output import display_path, echo, echo_json, echo_table, say
 from allsource.config.values import Host, Name
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ..
     places = proposed_places(file, authorities)
     show_done(make_missing(places, Terms(_now(), days, further)))
     if places.authorities.exists():
-        where = shown(places.authorities)
+        where = display_path(places.authorities)
         say(f"Keep {where} off the machines that run nodes: its keys can impersonate any node or client.")
     if places.unwritten:
         say("If the cluster is running, first read docs/operating/secure-running-cluster.md (`tls.mode`).")
@@ -146,7 +146,8 @@ def client(file: Path, name: str, folder: Path, authorities: Path | None, days: 
 
     places = places_of(file, authorities)
     show_done([make_client(places, name, folder, Terms(_now(), days))])
-    say(f"{name} needs {name}.pem, {name}.key and the nodes' CA, {shown(places.trusted('nodes')[0])}.")
+    nodes_ca = display_path(places.trusted("nodes")[0])
+    say(f"{name} needs {name}.pem, {name}.key and the nodes' CA, {nodes_ca}.")
     return 0
 
 
@@ -190,8 +191,9 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, dry_run: bo
     if not old:
         say(f"Nothing to drop: only the newest CA of {side} is trusted.")
         return 0
-    for one in old:
-        say(f"To be dropped: {one.subject.rfc4514_string()}, until {one.not_valid_after_utc:%Y-%m-%d}")
+    for certificate in old:
+        subject = certificate.subject.rfc4514_string()
+        say(f"To be dropped: {subject}, until {certificate.not_valid_after_utc:%Y-%m-%d}")
     if dry_run:
         say(NOTHING_CHANGED)
         return 0
@@ -214,12 +216,12 @@ def check(file: Path, ids: tuple[str, ...], as_json: bool) -> int:
     """
     from allsource.cli.certs import checking
 
-    found = checking.check(places_of(file), ids, _now())
+    results = checking.check(places_of(file), ids, _now())
     if as_json:
-        echo_json(findings_json(found))
+        echo_json(findings_json(results))
     else:
-        show_findings(found)
-    return int(any(one.faults for one in found))
+        show_findings(results)
+    return int(any(findings.faults for findings in results))
 
 
 def _now() -> datetime:
@@ -229,31 +231,38 @@ def _now() -> datetime:
 def show_done(done: Sequence[Done]) -> None:
     """Print which files were created and which are unchanged."""
     rows = [
-        [one.of, shown(one.path), f"new, until {one.until:%Y-%m-%d}" if one.until else "unchanged"]
-        for one in done
+        [
+            outcome.of,
+            display_path(outcome.path),
+            f"new, until {outcome.until:%Y-%m-%d}" if outcome.until else "unchanged",
+        ]
+        for outcome in done
     ]
     echo_table("", ("of", "file", ""), rows)
 
 
-def show_findings(found: Sequence[Findings]) -> None:
+def show_findings(results: Sequence[Findings]) -> None:
     """Print each fault with its remedy, or the certificates and their expiry if there is no fault."""
-    faults = [fault for one in found for fault in one.faults]
+    faults = [fault for findings in results for fault in findings.faults]
     for fault in faults:
-        say(f"{fault.of}: {shown(fault.path)} {fault.trouble}; {fault.remedy}")
+        say(f"{fault.of}: {display_path(fault.path)} {fault.trouble}; {fault.remedy}")
     if not faults:
-        seen = [seen for one in found for seen in one.seen]
-        rows = [[one.of, f"{one.until:%Y-%m-%d}", one.signed_by, shown(one.path)] for one in seen]
+        seen = [seen for findings in results for seen in findings.seen]
+        rows = [
+            [checked.of, f"{checked.until:%Y-%m-%d}", checked.signed_by, display_path(checked.path)]
+            for checked in seen
+        ]
         echo_table("", ("of", "until", "signed by", "file"), rows)
 
 
-def findings_json(found: Sequence[Findings]) -> dict[str, Any]:
+def findings_json(results: Sequence[Findings]) -> dict[str, Any]:
     """The findings as JSON."""
-    faults = [fault for one in found for fault in one.faults]
+    faults = [fault for findings in results for fault in findings.faults]
     return {
         "ok": not faults,
         "faults": [
-            {"of": one.of, "file": str(one.path), "message": one.trouble, "remedy": one.remedy}
-            for one in faults
+            {"of": fault.of, "file": str(fault.path), "message": fault.trouble, "remedy": fault.remedy}
+            for fault in faults
         ],
         "certificates": [
             {
@@ -262,7 +271,7 @@ def findings_json(found: Sequence[Findings]) -> dict[str, Any]:
                 "until": seen.until.isoformat(),
                 "signed_by": seen.signed_by,
             }
-            for one in found
-            for seen in one.seen
+            for findings in results
+            for seen in findings.seen
         ],
     }

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.issue import Authority
-from allsource.cli.output import shown
+from allsource.cli.output import display_path
 from allsource.cluster.sockets.pem import read_pem
 from allsource.config.text_file import NotText
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE
@@ -31,21 +31,21 @@ class BadFile(click.ClickException):
 
     def __init__(self, path: Path, trouble: str) -> None:
         """`trouble` is the rest of a sentence that starts with the path."""
-        super().__init__(f"{shown(path)} {trouble}")
+        super().__init__(f"{display_path(path)} {trouble}")
         self.trouble = trouble
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
     """The certificates in a file, at least one. Raises `OSError`, `BadFile`."""
     try:
-        found = x509.load_pem_x509_certificates(read_pem(path))
-        for certificate in found:
+        certificates = x509.load_pem_x509_certificates(read_pem(path))
+        for certificate in certificates:
             _ = certificate.extensions  # parsed lazily; detect a malformed one now
     except NotText as error:
         raise BadFile(path, f"contains no readable PEM certificate: it {error.strerror}") from error
     except ValueError as error:
         raise BadFile(path, "contains no readable PEM certificate") from error
-    return found
+    return certificates
 
 
 def read_key(path: Path) -> PrivateKeyTypes:
@@ -86,7 +86,7 @@ def write_pair(cert: Path, key: Path, chain: Iterable[x509.Certificate], private
 
 def certificates_pem(certificates: Iterable[x509.Certificate]) -> bytes:
     """Encode certificates as PEM."""
-    return b"".join(one.public_bytes(Encoding.PEM) for one in certificates)
+    return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
 def key_pem(key: PrivateKeyTypes) -> bytes:

@@ -34,7 +34,7 @@ def name_problems(
     if whom.uri not in (uris := uris_in(certificate)):
         yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"
     hosts = hosts_in(certificate)
-    if host is not None and not any(_is_named(host, one) for one in hosts):
+    if host is not None and not any(_is_named(host, name) for name in hosts):
         yield f"does not name the host {host}, so clients reject it; it names {_listed(hosts)}"
 
 

@@ -104,7 +104,14 @@ def issue(
     ]
     issuer, subject = authority.certificate.subject, _name(whom.cluster_name, whom.name)
     certificate = _signed(authority.key, issuer, subject, public_key, period, extensions)
-    return [certificate, *(one for one in authority.cross_signed if one.not_valid_after_utc > period.begin)]
+    return [
+        certificate,
+        *(
+            certificate
+            for certificate in authority.cross_signed
+            if certificate.not_valid_after_utc > period.begin
+        ),
+    ]
 
 
 def hosts_of(host: str, further: Sequence[str]) -> list[str]:

@@ -24,7 +24,7 @@ from allsource.cli.certs.files import (
 from allsource.cli.certs.inspection import hosts_in, uris_in
 from allsource.cli.certs.issue import Authority, Period, create_authority, hosts_of, issue
 from allsource.cli.certs.places import Pair, Side, TlsPaths
-from allsource.cli.output import shown, to_type
+from allsource.cli.output import display_path, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import NodeSettings
 from allsource.config.values import is_unspecified
@@ -64,7 +64,7 @@ def make_missing(places: TlsPaths, terms: Terms) -> list[Done]:
     }
     if hosts and any(path.exists() for path in places.trusted("nodes")):
         signer_of(places, "nodes")  # a CA is already trusted, so its key must exist
-    done = [one for side in places.sides for one in _make_authority(places, side, terms)]
+    done = [outcome for side in places.sides for outcome in _make_authority(places, side, terms)]
     for node in places.settings.nodes:
         if node.id in hosts:
             done.append(_make_node(places, node.id, hosts[node.id], terms))
@@ -97,8 +97,8 @@ def make_client(places: TlsPaths, name: str, folder: Path, terms: Terms) -> Done
     is_same_client = before is not None and whom.uri in uris_in(before)
     if not is_same_client and any(path.exists() for path in pair):
         raise click.ClickException(
-            f"{shown(pair.cert)} or its key already exists and does not belong to client {name}; choose"
-            " another directory with --out"
+            f"{display_path(pair.cert)} or its key already exists and does not belong to client {name};"
+            " choose another directory with --out"
         )
     return _make_pair(places, "clients", pair, whom, (), terms)
 
@@ -110,15 +110,16 @@ def signer_of(places: TlsPaths, side: Side) -> Authority:
         authority = read_authority(file)
     except FileNotFoundError:
         raise click.ClickException(
-            f"{shown(file)} is missing: it is the CA key for {side}. Pass its directory with --authority."
-            " If it is lost, create a new CA with"
+            f"{display_path(file)} is missing: it is the CA key for {side}. Pass its directory with"
+            " --authority. If it is lost, create a new CA with"
             f" `{to_type('certs', 'new-authority', places.file, side)}`"
         ) from None
     for path in places.trusted(side):
         if not path.exists() or authority.certificate not in read_certificates(path):
             raise click.ClickException(
-                f"certificates signed by {shown(file)} would be rejected, because {shown(path)} does not"
-                " contain that CA. Check whether it belongs to another cluster"
+                f"certificates signed by {display_path(file)} would be rejected, because"
+                f" {display_path(path)} does not contain that CA. Check whether it belongs to another"
+                " cluster"
             )
     return authority
 
@@ -136,7 +137,7 @@ def period(days: int, now: datetime) -> Period:
 def trust(side: Side, path: Path, authorities: bytes) -> Done:
     """Write the file of trusted CAs for one side."""
     put(NewFile(path, authorities, PUBLIC_MODE))
-    until = max(one.not_valid_after_utc for one in read_certificates(path))
+    until = max(certificate.not_valid_after_utc for certificate in read_certificates(path))
     return Done(f"trusted for {side}", path, until)
 
 
@@ -186,7 +187,8 @@ def _is_there(pair: Pair, remedy: str) -> bool:
     if len(there) == 1:
         (missing,) = set(pair) - set(there)
         raise click.ClickException(
-            f"{shown(missing)} is missing, but {shown(there[0])} exists; to re-create both: {remedy}"
+            f"{display_path(missing)} is missing, but {display_path(there[0])} exists;"
+            f" to re-create both: {remedy}"
         )
     return bool(there)
 

@@ -60,7 +60,7 @@ class TlsPaths:
     def nodes(self, ids: Sequence[str]) -> list[NodeSettings]:
         """The nodes with these ids, or all. Raises `UsageError` for an id that no node has."""
         try:
-            return [self.settings.node(one) for one in ids] or list(self.settings.nodes)
+            return [self.settings.node(node_id) for node_id in ids] or list(self.settings.nodes)
         except LookupError as error:
             raise click.UsageError(str(error)) from None
 

@@ -51,8 +51,8 @@ def to_drop(places: TlsPaths, side: Side) -> list[x509.Certificate]:
     """The trusted CAs other than the current one. Raises `ClickException` if a node still has a certificate
     from one of them."""
     newest = signer_of(places, side).certificate
-    known = [one for path in places.trusted(side) for one in read_certificates(path)]
-    old = [one for one in dict.fromkeys(known) if one != newest]
+    known = [certificate for path in places.trusted(side) for certificate in read_certificates(path)]
+    old = [certificate for certificate in dict.fromkeys(known) if certificate != newest]
     if side == "nodes":
         _require_renewed(places, newest)
     return old

@@ -53,15 +53,15 @@ def _listening_inodes(port: int, host: str) -> list[str]:
     wanted = ""
     if _is_one_address(host):  # the kernel prints 32-bit words in the machine's byte order
         wanted = "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", ip_address(host).packed))
-    found = []
+    inodes = []
     for table in ("tcp", "tcp6"):
         path = Path("/proc/net", table)
         for line in path.read_text().splitlines()[1:] if path.exists() else ():
             fields = line.split()
             address, _, number = fields[1].rpartition(":")
             if fields[3] == _LISTEN and int(number, 16) == port and wanted in ("", address):
-                found.append(fields[9])
-    return found
+                inodes.append(fields[9])
+    return inodes
 
 
 def _holds(directory: Path, sockets: set[str]) -> bool:

@@ -235,7 +235,7 @@ class ClusterProcess:
         status = ClusterStatus.read(answer[1])
         if status.map_version > self._map_version:
             self._map_version = status.map_version
-            self._replicas = tuple(one.wanted for one in status.partitions)
+            self._replicas = tuple(part.wanted for part in status.partitions)
         return status
 
     # -- waiting

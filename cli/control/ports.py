@@ -18,12 +18,12 @@ def free_ports(count: int) -> list[int]:
     attempt may get that same port as its source, connect to itself, and stop the node from restarting.
     """
     highest = _first_ephemeral_port() - 1
-    found: set[int] = set()
-    while len(found) < count:
+    ports: set[int] = set()
+    while len(ports) < count:
         port = random.SystemRandom().randint(_LOWEST, highest)
-        if port not in found and _is_free(port):
-            found.add(port)
-    return list(found)
+        if port not in ports and _is_free(port):
+            ports.add(port)
+    return list(ports)
 
 
 def _first_ephemeral_port() -> int:

@@ -119,7 +119,7 @@ def _plain(item: Item) -> Any:
     """The item as dictionaries, lists and strings."""
     if isinstance(item, Keys):
         return {key: _plain(value) for key, value in item.values.items()}
-    return [_plain(one) for one in item.items] if isinstance(item, Items) else item.text
+    return [_plain(element) for element in item.items] if isinstance(item, Items) else item.text
 
 
 def _drop(schemas: list[Target]) -> None:

@@ -115,16 +115,16 @@ class ClusterStatus:
 
     def owners(self) -> tuple[str | None, ...]:
         """The leader of each partition, by partition number."""
-        return tuple(one.owner for one in self.partitions)
+        return tuple(part.owner for part in self.partitions)
 
     def ownerless(self) -> list[int]:
         """The partitions that have no leader and so cannot accept appends."""
         down = {node.id for node in self.nodes if node.state == DOWN}
-        return [one.partition for one in self.partitions if one.owner is None or one.owner in down]
+        return [part.partition for part in self.partitions if part.owner is None or part.owner in down]
 
     def owned_by(self, node_id: str) -> list[int]:
         """The partitions that a node leads."""
-        return [one.partition for one in self.partitions if one.owner == node_id]
+        return [part.partition for part in self.partitions if part.owner == node_id]
 
 
 def _node(value: Mapping[str, Any]) -> NodeStatus:
@@ -172,12 +172,12 @@ def founding_conflict(statuses: Iterable[ClusterStatus | None], known: str = "")
             nodes.setdefault(status.founding_id, []).append(status.node)
     if len(nodes) < 2:
         return ""
-    found = "; ".join(
+    clusters = "; ".join(
         f"{', '.join(names) or 'the nodes that answered earlier'}: founding id {one}"
         for one, names in nodes.items()
     )
     return (
-        f"nodes of different clusters answer ({found}). A wiped node may have founded a second cluster."
+        f"nodes of different clusters answer ({clusters}). A wiped node may have founded a second cluster."
         " Stop the nodes of the wrong cluster, then run `allsource cluster replace` for each"
         " [wrong_cluster]"
     )
@@ -191,13 +191,13 @@ def together(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
     )
     if newest is None:
         return None
-    by_node = {one.node: one for one in statuses}
+    by_node = {status.node: status for status in statuses}
 
     def leader_view(one: PartitionStatus) -> PartitionStatus:
         owner = by_node.get(one.owner or "")
         return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
 
-    moves = {move.partition: move for one in statuses for move in one.moves}
+    moves = {move.partition: move for status in statuses for move in status.moves}
     return replace(
         newest,
         partitions=tuple(map(leader_view, newest.partitions)),

@@ -208,10 +208,10 @@ def _winners(attempts: Sequence[Attempt]) -> Iterator[Fault]:
 
 def _by_stream(attempts: Sequence[Attempt]) -> dict[str, list[Attempt]]:
     """Group the attempts by the stream of their first event."""
-    found: dict[str, list[Attempt]] = {}
+    attempts_by_stream: dict[str, list[Attempt]] = {}
     for attempt in attempts:
-        found.setdefault(attempt.stream, []).append(attempt)
-    return found
+        attempts_by_stream.setdefault(attempt.stream, []).append(attempt)
+    return attempts_by_stream
 
 
 def _order(attempts: Sequence[Attempt]) -> Iterator[Fault]:

@@ -219,9 +219,9 @@ def _save_page(
         "Started": f"{started:%Y-%m-%d %H:%M:%S} UTC",
         "Version": __version__,
     }
-    shown = replace(report, stopped=without_secrets(report.stopped, settings))
+    redacted = replace(report, stopped=without_secrets(report.stopped, settings))
     try:
-        write_page(plan.page, render(shown, timeline, plan.fault, parameters))
+        write_page(plan.page, render(redacted, timeline, plan.fault, parameters))
     except OSError as error:
         note(f"allsource: could not write the report to {plan.page}: {error.strerror}")
         return False

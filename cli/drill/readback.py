@@ -55,14 +55,14 @@ class DirectReader:
 
     async def log(self, partition: int, *, local: bool) -> list[Event]:
         """All events of a partition, from this node's replica (`local`) or from the leader."""
-        found: list[Event] = []
+        events: list[Event] = []
         position = 1
         while True:
             page = await self._ask(ReadPartition(partition, position, _PAGE, local=local))
             assert isinstance(page, PartitionPage)
-            found += page.events()
+            events += page.events()
             if page.next_from > page.last_position:
-                return found
+                return events
             position = page.next_from
 
     async def _ask(self, request: ReadPartition) -> Result:

@@ -91,13 +91,13 @@ def verdict_lines(report: Report) -> list[str]:
     lines.append(f"writes: {outcomes}")
     copies = pluralize(report.replicas, "copy", "copies")
     lines.append(f"read back: {pluralize(report.events, 'event')}; {copies} of partitions compared")
-    found = Counter(fault.kind for fault in report.faults)
+    counts = Counter(fault.kind for fault in report.faults)
     lines += [
-        f"{'FAULT' if found[kind] else 'none '} {found[kind]:>6}  {text}" for kind, text in KINDS.items()
+        f"{'FAULT' if counts[kind] else 'none '} {counts[kind]:>6}  {text}" for kind, text in KINDS.items()
     ]
-    for kind in found:
-        shown = [fault.detail for fault in report.faults if fault.kind == kind][:_SHOWN_PER_KIND]
-        lines += [f"  {kind}: {detail}" for detail in shown]
+    for kind in counts:
+        details = [fault.detail for fault in report.faults if fault.kind == kind][:_SHOWN_PER_KIND]
+        lines += [f"  {kind}: {detail}" for detail in details]
     if report.too_slow:
         longest = show_ms(max(report.takeovers()))
         lines.append(f"TOO SLOW: {longest} ms without writes; {report.within_ms:g} ms allowed")
@@ -155,9 +155,9 @@ def _round_json(round_: Round) -> dict[str, Any]:
 
 
 def _summary(seconds: Sequence[float]) -> dict[str, float]:
-    figures = {
+    metrics = {
         "p50": percentile(seconds, 50),
         "p99": percentile(seconds, 99),
         "max": max(seconds, default=0.0),
     }
-    return {name: round(value * 1000, 3) for name, value in figures.items()}
+    return {name: round(value * 1000, 3) for name, value in metrics.items()}

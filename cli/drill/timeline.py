@@ -99,9 +99,9 @@ async def watch_leaders(cluster: ClusterProcess, timeline: Timeline, clock: Call
     async def watch(node_id: str) -> None:
         while True:
             status = await cluster.status(node_id)
-            for one in status.partitions if status is not None else ():
-                if one.owner == node_id:
-                    timeline.saw_leader(clock(), one.partition, one.term, node_id)
+            for part in status.partitions if status is not None else ():
+                if part.owner == node_id:
+                    timeline.saw_leader(clock(), part.partition, part.term, node_id)
             await asyncio.sleep(POLL_S)
 
     async with asyncio.TaskGroup() as tasks:

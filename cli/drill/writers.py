@@ -190,15 +190,15 @@ class _PlainWriter(_Writer):
     _turn = 0
 
     def _next(self) -> tuple[list[Part], int | None]:
-        one, other = self._streams
+        stream, other = self._streams
         self._turn += 1
         match self._turn % 4:
             case 0 | 1:
-                return [(one, [self._event()], "any")], None
+                return [(stream, [self._event()], "any")], None
             case 2:
-                return [(one, [self._event() for _ in range(_BATCH)], "any")], None
+                return [(stream, [self._event() for _ in range(_BATCH)], "any")], None
             case _:
-                return [(one, [self._event()], "any"), (other, [self._event()], "any")], None
+                return [(stream, [self._event()], "any"), (other, [self._event()], "any")], None
 
     def _learn(self, attempt: Attempt) -> None:
         """A plain writer has no version to track."""

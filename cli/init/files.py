@@ -57,8 +57,8 @@ def create(plan: Plan, directory: Path) -> str:
 
 def found_or_created_config() -> Path:
     """The default config file. If there is none, creates a local cluster in the current directory."""
-    if (found := find_config()) is not None:
-        return found
+    if (path := find_config()) is not None:
+        return path
     backend = os.environ.get("ALLSOURCE__STORAGE__BACKEND", "")
     require_platform(BACKENDS.get(backend, BACKENDS["rocksdb"]))  # before the file is created
     plan = local_plan()
@@ -74,8 +74,8 @@ def found_or_created_config() -> Path:
 def found_or_temporary_config(given: Path | None, *, running: bool) -> Iterator[Path]:
     """The config file for a drill or benchmark: the given one, the default one, or else a temporary one for
     three local nodes. A cluster that is `running` must have a file."""
-    if found := given or (require_config("--config FILE") if running else find_config()):
-        yield found
+    if path := given or (require_config("--config FILE") if running else find_config()):
+        yield path
         return
     with tempfile.TemporaryDirectory(prefix="allsource-config-") as directory:
         create(local_plan(), Path(directory))

@@ -116,7 +116,7 @@ def _cells(overview: Overview, node: NodeSample) -> dict[str, Span]:
     state = _state(overview, node)
     leads = node.status.owned_by(node.id) if node.status is not None else []
     owned = status.owned_by(node.id) if status is not None else []
-    holds = sum(node.id in one.replicas for one in status.partitions) if status is not None else 0
+    holds = sum(node.id in part.replicas for part in status.partitions) if status is not None else 0
     behind = overview.behind(node)
     copies = str(holds) if node.id not in overview.missing() else f"{holds} off"
     return {
@@ -146,10 +146,10 @@ def _state(overview: Overview, node: NodeSample) -> Span:
             word += " (by hand)"
         if (verdict := overview.verdict(node.id)) not in ("", UP):
             return Span(f"{word}, {verdict} to others", DOUBT)
-        about = [one for one in _node_statuses(overview) if one.id == node.id]
-        if any(one.damaged for one in about):
+        about = [status for status in _node_statuses(overview) if status.id == node.id]
+        if any(report.damaged for report in about):
             return Span(f"{word}, damaged", DOUBT)
-        if any(one.yields for one in about):
+        if any(report.yields for report in about):
             return Span(f"{word}, disk nearly full", DOUBT)
         if (membership := overview.membership(node.id)) != "member":
             return Span(f"{word}, {membership or 'asks to join'}", DOUBT)
@@ -198,12 +198,12 @@ def _map(overview: Overview, status: ClusterStatus, width: int) -> list[Line]:
     """Each partition's owner. `!` marks a replica on a node that is not up; `-` means no owner."""
     missing = overview.missing()
     marked = [
-        (one.owner or "-") + ("!" if up(one.replicas, missing) < len(one.replicas) else "")
-        for one in status.partitions
+        (part.owner or "-") + ("!" if up(part.replicas, missing) < len(part.replicas) else "")
+        for part in status.partitions
     ]
     short = sum(cell.endswith("!") for cell in marked)
     legend = (
-        f"; !: fewer replicas than {max(len(one.replicas) for one in status.partitions)}" if short else ""
+        f"; !: fewer replicas than {max(len(part.replicas) for part in status.partitions)}" if short else ""
     )
     if status.moves:
         legend += f"; {len(status.moves)} moving, {pluralize(status.lacking, 'entry', 'entries')} missing"

@@ -95,10 +95,10 @@ def unlaunched(children: Sequence[Child], config: Path) -> str:
     """Advice about members that the config file does not list; "" if it lists them all."""
     status = together([child.status for child in children if child.status is not None])
     here = {child.id for child in children}
-    others = [one for one in status.nodes if one.id not in here] if status is not None else []
+    others = [node for node in status.nodes if node.id not in here] if status is not None else []
     if not others:
         return ""
-    names = ", ".join(one.id for one in others)
+    names = ", ".join(node.id for node in others)
     return (
         f"the cluster has members that this file does not name: {names}. To let one go:"
         f" {our_command()} cluster remove {others[0].id}{_config_option(config)}"
@@ -176,8 +176,8 @@ class JsonDisplay:
     def stopping(self) -> None:
         self._emit("stopping")
 
-    def _emit(self, happened: str, **facts: Any) -> None:
-        echo_json({"happened": happened, **facts})
+    def _emit(self, happened: str, **fields: Any) -> None:
+        echo_json({"happened": happened, **fields})
 
 
 def all_exited_message(children: Sequence[Child]) -> str:

@@ -76,7 +76,7 @@ class Overview:
         """Whether a node is a member, or is joining or leaving; "" if the cluster does not know it."""
         if self.status is None:
             return "member"
-        return next((one.membership for one in self.status.nodes if one.id == node_id), "")
+        return next((node.membership for node in self.status.nodes if node.id == node_id), "")
 
     def verdict(self, node_id: str) -> str:
         """The state that most peers report for this node: up, suspect or down; "" if none responds."""
@@ -106,9 +106,9 @@ class Overview:
             return None
         statuses = [other.status for other in self.nodes if other.status is not None]
         return sum(
-            max(other.partitions[one.partition].commit_index for other in statuses) - one.commit_index
-            for one in node.status.partitions
-            if node.id in one.replicas
+            max(other.partitions[part.partition].commit_index for other in statuses) - part.commit_index
+            for part in node.status.partitions
+            if node.id in part.replicas
         )
 
     def alarms(self) -> list[str]:
@@ -117,11 +117,11 @@ class Overview:
         if status is None:
             return []
         alarms = []
-        lost = [one for one in status.partitions if 2 * up(one.replicas, missing) <= len(one.replicas)]
+        lost = [part for part in status.partitions if 2 * up(part.replicas, missing) <= len(part.replicas)]
         if lost:
-            who = ", ".join(sorted({node for one in lost for node in one.replicas} & missing))
+            who = ", ".join(sorted({node for part in lost for node in part.replicas} & missing))
             alarms.append(
-                f"NO MAJORITY of the replicas of {describe_partitions([one.partition for one in lost])}:"
+                f"NO MAJORITY of the replicas of {describe_partitions([part.partition for part in lost])}:"
                 f" appends fail until {who} {'is' if ',' not in who else 'or enough of them are'} back"
             )
         for node in status.nodes:
@@ -130,7 +130,9 @@ class Overview:
                     f"DAMAGED on {node.id}: its replicas of {describe_partitions(node.damaged)};"
                     " see its log"
                 )
-        ownerless = [one.partition for one in status.partitions if one.owner is None and one not in lost]
+        ownerless = [
+            part.partition for part in status.partitions if part.owner is None and part not in lost
+        ]
         if ownerless:
             alarms.append(
                 f"NO OWNER of {describe_partitions(ownerless)}: an election is in progress or cannot be won"
@@ -154,8 +156,8 @@ class Rates:
         """Record each partition's highest reported position."""
         positions: dict[int, int] = dict(self._seen[-1][1]) if self._seen else {}
         for status in statuses:
-            for one in status.partitions:
-                positions[one.partition] = max(positions.get(one.partition, 0), one.last_position)
+            for part in status.partitions:
+                positions[part.partition] = max(positions.get(part.partition, 0), part.last_position)
         self._seen.append((now_s, positions))
         while len(self._seen) > 2 and self._seen[1][0] <= now_s - self._window_s:
             self._seen.pop(0)

@@ -168,8 +168,8 @@ def _sizes(directory: Path) -> tuple[int, int]:
     for place, _, names in os.walk(directory):
         for name in names:
             try:
-                found = os.lstat(os.path.join(place, name))
+                stat = os.lstat(os.path.join(place, name))
             except OSError:  # compacted away meanwhile
                 continue
-            counted[found.st_dev, found.st_ino] = found.st_blocks * 512
+            counted[stat.st_dev, stat.st_ino] = stat.st_blocks * 512
     return sum(counted.values()), shutil.disk_usage(directory).free

@@ -87,17 +87,17 @@ class Unlaunched:
             while True:
                 await session.follow_config()
                 self.samples = await asyncio.gather(
-                    *[self._sample(one, session) for one in self._members()]
+                    *[self._sample(member, session) for member in self._members()]
                 )
                 await asyncio.sleep(_AFTERWARDS_S)
 
     def _members(self) -> list[NodeStatus]:
         """The members according to the nodes that respond. If none does, the last known ones."""
         nodes: list[Child | NodeSample] = [*self._children, *self.samples]
-        status = together([one.status for one in nodes if one.status is not None])
+        status = together([node.status for node in nodes if node.status is not None])
         if status is not None:
             launched = {child.id for child in self._children}
-            self._known = [one for one in status.nodes if one.id not in launched]
+            self._known = [node for node in status.nodes if node.id not in launched]
         return self._known
 
     async def _sample(self, member: NodeStatus, session: _Session) -> NodeSample:

@@ -63,35 +63,38 @@ class ClusterApi:
         """The newest cluster map that any node knows. Raises `ClickException` if it belongs to another
         cluster or two clusters respond, and `NoResponse` if no node responds."""
         statuses = await self.statuses()  # maps do not say which founding they belong to
-        found: list[ClusterMap] = []
+        maps: list[ClusterMap] = []
         for body in [] if self._is_silent else await self._ask_all("/v1/cluster/map"):
             try:
-                found.append(ClusterMap.decode(body))
+                maps.append(ClusterMap.decode(body))
             except Corrupt:  # another program at that port
                 continue
-        if not found:
+        if not maps:
             raise NoResponse(self._no_response())
-        for one in found:
+        for one in maps:
             _check_same(one, self._settings)
-        newest = max(found, key=lambda one: one.version)
-        known = {one.id: written_address(one.host, one.http_port) for one in newest.members}
+        newest = max(maps, key=lambda cluster_map: cluster_map.version)
+        known = {member.id: written_address(member.host, member.http_port) for member in newest.members}
         known |= {node: written_address(at.host, at.http_port) for node, at in listening(statuses).items()}
-        answered = {one.node for one in statuses}.intersection(self._addresses)
+        answered = {status.node for status in statuses}.intersection(self._addresses)
         self._addresses |= {node: address for node, address in known.items() if node not in answered}
         return newest
 
     async def statuses(self) -> list[ClusterStatus]:
         """The status from each node that responds. Raises `ClickException` if two clusters respond."""
-        found: list[ClusterStatus] = []
+        statuses: list[ClusterStatus] = []
         for body in await self._ask_all(_VIEW):
             try:
-                found.append(ClusterStatus.read(json.loads(body)))
+                statuses.append(ClusterStatus.read(json.loads(body)))
             except (ValueError, KeyError, TypeError):
                 continue
-        if conflict := founding_conflict(found, self.founding_id):
+        if conflict := founding_conflict(statuses, self.founding_id):
             raise click.ClickException(conflict)
-        self.founding_id = next((one.founding_id for one in found if one.founding_id), self.founding_id)
-        return found
+        self.founding_id = next(
+            (status.founding_id for status in statuses if status.founding_id),
+            self.founding_id,
+        )
+        return statuses
 
     async def change(self, name: str, request: Mapping[str, Any]) -> ClusterMap:
         """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected,
@@ -120,7 +123,10 @@ class ClusterApi:
         raise rejection or click.ClickException(self._no_response())
 
     def _no_response(self) -> str:
-        tried = (f"{one} ({self._failures.get(one, 'not a node')})" for one in self._addresses.values())
+        tried = (
+            f"{address} ({self._failures.get(address, 'not a node')})"
+            for address in self._addresses.values()
+        )
         return f"no node of the cluster responds; tried {', '.join(tried)}"
 
     async def _ask_all(self, path: str) -> list[bytes]:

@@ -264,8 +264,8 @@ def _review(change: _Change, plan: _Plan) -> None:
         say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
         _show(planned, has_changes=plan.has_changes)
     try:  # after the plan, which shows the addresses
-        found = {node: at.address for node, at in listening(statuses).items()}
-        check_reachable(before, after, found, voters(statuses))
+        addresses = {node: at.address for node, at in listening(statuses).items()}
+        check_reachable(before, after, addresses, voters(statuses))
     except InvalidRequest as refusal:
         raise click.ClickException(refusal.message) from None
     if planned.plan.addresses and not change.as_json:
@@ -277,9 +277,13 @@ def _check_holds_data(change: _Change, plan: _Plan) -> None:
     """For a file that matches the map. Nodes that start with a file that names no member found a cluster of
     their own, and the file then leads only to that one."""
     now = plan.before
-    if now.version > 1 or now.removed or any(one.state is not MemberState.MEMBER for one in now.members):
+    if (
+        now.version > 1
+        or now.removed
+        or any(member.state is not MemberState.MEMBER for member in now.members)
+    ):
         return
-    founded = f"this cluster was founded by {', '.join(one.id for one in now.members)}"
+    founded = f"this cluster was founded by {', '.join(member.id for member in now.members)}"
     if not is_empty(plan.statuses):
         note(f"note: {founded}, and its members have never changed. {_HOW_TO_MOVE}")
     elif not change.allow_empty:
@@ -307,10 +311,10 @@ def _commit(change: _Change, approved: _Plan) -> int:
             return run_loop(_make(change, plan.before))
         except OutdatedPlan as error:
             outdated = error
-        shown = plan
+        previous = plan
         change.plan = plan = run_loop(_plan(change))
         is_covered = is_within(plan.before, plan.after, (approved.before, approved.after))
-        if not is_covered or not has_same_placement(plan.after, shown.after):
+        if not is_covered or not has_same_placement(plan.after, previous.after):
             note("the cluster map has changed, and so has the plan")
             _review(change, plan)
             if not is_covered and not change.asks:
@@ -341,8 +345,8 @@ def _show(planned: Planned, *, has_changes: bool) -> None:
 
 async def _wait(change: _Change, version: int) -> None:
     goal = change.plan.after.members
-    joining = {one.id for one in goal if one.state is MemberState.JOINING}
-    leaving = {one.id for one in goal if one.state is MemberState.LEAVING}
+    joining = {member.id for member in goal if member.state is MemberState.JOINING}
+    leaving = {member.id for member in goal if member.state is MemberState.LEAVING}
     if "node" in change.request:  # the transitions of other members are not this command's
         joining, leaving = (nodes & {change.request["node"]} for nodes in (joining, leaving))
 

@@ -44,7 +44,7 @@ class Progress:
         """Partitions that have no leader, and whose replicas all belong to members that are joining."""
         joining = {node.id for node in self.newest.nodes if node.membership == "joining"}
         ownerless = (self.newest.partitions[partition] for partition in self.newest.ownerless())
-        return [one.partition for one in ownerless if one.wanted and joining.issuperset(one.wanted)]
+        return [part.partition for part in ownerless if part.wanted and joining.issuperset(part.wanted)]
 
     @property
     def off_preferred_leader(self) -> list[PartitionStatus]:
@@ -52,12 +52,12 @@ class Progress:
         able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
         ownerless = self.newest.ownerless()
         return [
-            one
-            for one in self.newest.partitions
-            if one.wanted
-            and one.owner != one.wanted[0]
-            and one.wanted[0] in able
-            and one.partition not in ownerless
+            part
+            for part in self.newest.partitions
+            if part.wanted
+            and part.owner != part.wanted[0]
+            and part.wanted[0] in able
+            and part.partition not in ownerless
         ]
 
     @property
@@ -77,7 +77,7 @@ def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> Progress | 
     newest = together(statuses)
     if newest is None or newest.map_version < version:
         return None
-    answered = {one.node: one for one in statuses}
+    answered = {status.node: status for status in statuses}
     members = [node.id for node in newest.nodes]
     return Progress(
         newest,
@@ -99,7 +99,7 @@ def listening(statuses: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
     """Where each member that is not down listens: by its own report, or else by that of the others."""
     newest = together(statuses)
     reports = {node.id: node for node in newest.nodes} if newest else {}
-    reports |= {node.id: node for one in statuses for node in one.nodes if node.id == one.node}
+    reports |= {node.id: node for status in statuses for node in status.nodes if node.id == status.node}
     up = living(statuses)
     return {
         node.id: Endpoint(*read_address(node.address), read_address(node.http_address)[1])
@@ -111,12 +111,12 @@ def listening(statuses: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
 def voters(statuses: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
     """The nodes that vote in each partition of events, as its leader reports them."""
     newest = together(statuses)
-    return {one.partition: one.replicas for one in newest.partitions} if newest else {}
+    return {part.partition: part.replicas for part in newest.partitions} if newest else {}
 
 
 def is_empty(statuses: Sequence[ClusterStatus]) -> bool:
     """Whether nothing was ever appended. False if no replica of some partition responds."""
-    partitions = [(status.node, one) for status in statuses for one in status.partitions]
+    partitions = [(status.node, part) for status in statuses for part in status.partitions]
     seen = {one.partition for node, one in partitions if node in one.replicas}
     return bool(seen) and all(one.partition in seen and not one.last_position for _, one in partitions)
 

@@ -120,7 +120,7 @@ def sizes_in(statuses: Sequence[ClusterStatus]) -> dict[int, int]:
     partition's share of its events."""
     sizes: dict[int, int] = {}
     for status in statuses:
-        events = sum(one.last_position for one in status.partitions)
+        events = sum(part.last_position for part in status.partitions)
         for one in status.partitions:
             if one.last_position:
                 share = status.stored_bytes * one.last_position // events
@@ -139,13 +139,13 @@ def _addresses(at: Endpoint) -> tuple[str, str]:
 
 def elsewhere(cluster: ClusterMap, statuses: Sequence[ClusterStatus]) -> list[str]:
     """A line for each running member that does not listen where this map says."""
-    found = listening(statuses)
+    endpoints = listening(statuses)
     return [
-        f"{one.id} listens at {' and '.join(_addresses(found[one.id]))}, not at the map's"
-        f" {' and '.join(_addresses(Endpoint.of(one)))}: start it with a config file that has the correct"
-        " address, and apply the same file"
-        for one in cluster.members
-        if found.get(one.id, Endpoint.of(one)) != Endpoint.of(one)
+        f"{member.id} listens at {' and '.join(_addresses(endpoints[member.id]))}, not at the map's"
+        f" {' and '.join(_addresses(Endpoint.of(member)))}: start it with a config file that has the"
+        " correct address, and apply the same file"
+        for member in cluster.members
+        if endpoints.get(member.id, Endpoint.of(member)) != Endpoint.of(member)
     ]
 
 
@@ -172,7 +172,7 @@ def problems(now: Progress) -> list[str]:
 def _outages(now: Progress) -> list[str]:
     """The problems that keep partitions from accepting writes."""
     ownerless, full = now.newest.ownerless(), set(now.nearly_full)
-    rejecting = [one.partition for one in now.newest.partitions if full.issuperset(one.replicas)]
+    rejecting = [part.partition for part in now.newest.partitions if full.issuperset(part.replicas)]
     return [
         *([f"no owner, so no writes: {describe_partitions(ownerless)}"] if ownerless else []),
         *(
@@ -207,7 +207,7 @@ def member_rows(now: Progress) -> list[list[str]]:
             node.zone or "-",
             node.address,
             node.http_address,
-            str(sum(node.id in one.replicas for one in now.newest.partitions)),
+            str(sum(node.id in part.replicas for part in now.newest.partitions)),
             str(len(now.newest.owned_by(node.id))),
         ]
         for node in now.newest.nodes
@@ -223,17 +223,18 @@ def move_rows(now: Progress) -> list[list[str]]:
 
 
 def _missing(move: MoveStatus) -> str:
-    found = [
-        f"{node}: {'?' if lacks is None else f'{lacks:,}'}" for node, lacks in move.catching_up.items()
+    cells = [
+        f"{node}: {'?' if missing is None else f'{missing:,}'}"
+        for node, missing in move.catching_up.items()
     ]
-    return ", ".join(found) or "-"
+    return ", ".join(cells) or "-"
 
 
 def missing_replicas(now: Progress) -> list[str]:
     """Describe the partitions that lack replicas, with a line for each node that is down."""
     lines = []
     for node in now.newest.nodes:
-        missed = [one.partition for one in now.newest.partitions if node.id in one.replicas]
+        missed = [part.partition for part in now.newest.partitions if node.id in part.replicas]
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
             lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
@@ -255,8 +256,8 @@ def missing_replicas(now: Progress) -> list[str]:
 def progress_line(now: Progress, left_s: float | None) -> str:
     """A one-line summary of a change's progress."""
     if now.is_done:
-        if found := problems(now):
-            return f"done: no replica is moving and leaders are in place, but {'; '.join(found)}"
+        if remaining := problems(now):
+            return f"done: no replica is moving and leaders are in place, but {'; '.join(remaining)}"
         return "done: all replicas have caught up and leaders are in place"
     text = []
     if ownerless := now.newest.ownerless():
@@ -303,5 +304,5 @@ def status_json(now: Progress) -> dict[str, Any]:
 
 
 def _member_json(row: Sequence[str]) -> Mapping[str, Any]:
-    found: dict[str, Any] = dict(zip(MEMBER_COLUMNS, row, strict=True))
-    return {**found, "copies": int(found["copies"]), "leads": int(found["leads"])}
+    fields: dict[str, Any] = dict(zip(MEMBER_COLUMNS, row, strict=True))
+    return {**fields, "copies": int(fields["copies"]), "leads": int(fields["leads"])}

@@ -16,7 +16,7 @@ from allsource.cli.config_file import FileFirstCommand, config_argument
 from allsource.cli.options import (
     json_option,
 )
-from allsource.cli.output import echo, echo_json, echo_table, note, say, shown, to_type
+from allsource.cli.output import display_path, echo, echo_json, echo_table, note, say, to_type
 from allsource.cli.users.edit import UsersDocument, grant_in_file
 from allsource.cli.users.files import UsersFiles, users_files_of
 from allsource.cli.users.grant_options import grants_of, in_words
@@ -75,10 +75,10 @@ def add(
     place = users_files_of(file)
 
     def added(document: UsersDocument) -> UsersDocument:
-        if any(one.name == name for one in document.users):
+        if any(other.name == name for other in document.users):
             raise click.UsageError(
-                f"{shown(place.paths[0])} already has a user {name}. Run `allsource users rotate` for a"
-                " new token, or edit the file to change the grants"
+                f"{display_path(place.paths[0])} already has a user {name}. Run `allsource users rotate`"
+                " for a new token, or edit the file to change the grants"
             )
         return document.with_user(user)
 
@@ -146,13 +146,13 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
 @json_option()
 def list_(file: Path, as_json: bool) -> int:
     """List the users and their grants."""
-    found = _existing(file).read().users
+    listed = _existing(file).read().users
     if as_json:
-        echo_json([_as_json(user) for user in found])
+        echo_json([_as_json(user) for user in listed])
         return 0
     rows = [
         [user.name, str(len(user.tokens)), "yes" if user.certificate else "no", in_words(user.grants)]
-        for user in found
+        for user in listed
     ]
     echo_table("", ("user", "tokens", "certificate", "may"), rows)
     return 0
@@ -168,29 +168,29 @@ def check(file: Path, as_json: bool) -> int:
     about users without credentials.
     """
     place = _existing(file)
-    where = shown(place.there[0])
+    where = display_path(place.there[0])
     faults: list[Fault] = []
-    found: tuple[User, ...] = ()
+    known: tuple[User, ...] = ()
     try:
-        found = place.read().users
+        known = place.read().users
     except ConfigFault as fault:
         faults = fault.faults
-    warnings = [one for path in place.there if (one := exposure(path, "users and grants"))]
+    warnings = [warning for path in place.there if (warning := exposure(path, "users and grants"))]
     warnings += [
         f"{user.name} has no token and no certificate, and cannot authenticate"
-        for user in found
+        for user in known
         if not user.credentials
     ]
     if as_json:
-        told = [fault._asdict() for fault in faults]
-        echo_json({"ok": not faults, "faults": told, "warnings": warnings})
+        details = [fault._asdict() for fault in faults]
+        echo_json({"ok": not faults, "faults": details, "warnings": warnings})
         return int(bool(faults))
     for each in faults:
         note(f"{where}: {each}")
     for sentence in warnings:
         note(f"warning: {sentence}")
     if not faults:
-        say(f"{where} is valid; users: {len(found)}")
+        say(f"{where} is valid; users: {len(known)}")
     return int(bool(faults))
 
 
@@ -225,7 +225,7 @@ def _existing(file: Path) -> UsersFiles:
     place = users_files_of(file)
     if not place.there:
         raise click.UsageError(
-            f"{shown(place.paths[0])} does not exist, so {file} has no users yet; create it with"
+            f"{display_path(place.paths[0])} does not exist, so {file} has no users yet; create it with"
             " `allsource users add`"
         )
     return place
@@ -236,5 +236,5 @@ def _as_json(user: User) -> dict[str, Any]:
         "user": user.name,
         "tokens": len(user.tokens),
         "certificate": user.certificate,
-        "grants": [grant_in_file(one) for one in user.grants],
+        "grants": [grant_in_file(grant) for grant in user.grants],
     }

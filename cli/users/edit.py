@@ -70,14 +70,14 @@ class _Span(NamedTuple):
 
 def _spans(text: str) -> list[_Span]:
     """The ranges of all users."""
-    found: list[_Span] = []
+    spans: list[_Span] = []
     margin = _margin(text)
     for token in yaml.scan(text, Loader=Loader):
         if isinstance(token, yaml.BlockEntryToken) and token.start_mark.column == margin:
-            found.append(_Span(token.start_mark.index, token.end_mark.index))
-        elif found and not isinstance(token, _ENDS):
-            found[-1] = found[-1]._replace(end=token.end_mark.index)
-    return found
+            spans.append(_Span(token.start_mark.index, token.end_mark.index))
+        elif spans and not isinstance(token, _ENDS):
+            spans[-1] = spans[-1]._replace(end=token.end_mark.index)
+    return spans
 
 
 def _margin(text: str) -> int:
@@ -89,7 +89,7 @@ def _margin(text: str) -> int:
 
 
 def _entry_at(text: str, number: int) -> yaml.MappingNode:
-    top = next(one for one in yaml.compose_all(text, Loader=Loader) if one.value != "")
+    top = next(document for document in yaml.compose_all(text, Loader=Loader) if document.value != "")
     assert isinstance(top, yaml.SequenceNode), "it was read as a list before"
     entry: yaml.MappingNode = top.value[number]
     return entry
@@ -113,8 +113,8 @@ def _with_value(text: str, entry: yaml.MappingNode, name: str, value: str) -> st
 
 
 def _end_of_line(text: str, at: int) -> int:
-    found = text.find("\n", at)
-    return len(text) if found < 0 else found
+    end = text.find("\n", at)
+    return len(text) if end < 0 else end
 
 
 def _entry_of(user: User) -> dict[str, Any]:
@@ -125,7 +125,7 @@ def _entry_of(user: User) -> dict[str, Any]:
     if user.certificate:
         entry["certificate"] = True
     if user.grants:
-        entry["grants"] = [grant_in_file(one) for one in user.grants]
+        entry["grants"] = [grant_in_file(grant) for grant in user.grants]
     return entry
 
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import click
 
 from allsource.cli.atomic_file import NewFile, put
-from allsource.cli.output import shown
+from allsource.cli.output import display_path
 from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
@@ -54,7 +54,7 @@ class UsersFiles(NamedTuple):
         texts = {path: read_text(path, faults, ENCODED_MAX) or "" for path in self.there}
         if len(set(texts.values())) > 1:
             raise click.ClickException(
-                f"{' and '.join(map(shown, texts))} differ; copy the correct one over the others"
+                f"{' and '.join(map(display_path, texts))} differ; copy the correct one over the others"
             )
         for path, text in texts.items():
             users = tuple(users_in(text, faults))
@@ -71,8 +71,8 @@ class UsersFiles(NamedTuple):
             after = make(self.read())
             if not _parses_as_intended(after):
                 raise click.ClickException(
-                    f"{shown(self.paths[0])} uses a YAML style that this command cannot edit. Start each"
-                    " user with a dash (`- name: ...`), or edit the file by hand"
+                    f"{display_path(self.paths[0])} uses a YAML style that this command cannot edit."
+                    " Start each user with a dash (`- name: ...`), or edit the file by hand"
                 )
             put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
 
@@ -82,7 +82,7 @@ class UsersFiles(NamedTuple):
             if user.name == name:
                 return user
         known = ", ".join(user.name for user in document.users) or "nobody"
-        raise click.UsageError(f"{shown(self.paths[0])} has no user {name!r}; it has {known}")
+        raise click.UsageError(f"{display_path(self.paths[0])} has no user {name!r}; it has {known}")
 
 
 def users_files_of(file: Path) -> UsersFiles:

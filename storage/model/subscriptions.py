@@ -33,6 +33,7 @@ from allsource.storage.model.partition import (
     partition_of,
     partition_of_tag,
 )
+from allsource.storage.model.printable import pluralize
 
 TYPES_MAX = 256
 """The maximum length of a subscription's `types`, and of its `not_types`."""
@@ -192,8 +193,8 @@ class Span(NamedTuple):
         absent = self.next - first - len(self.events)
         if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
             raise Corrupt(
-                f"{track}: a span from {first} to before {self.next} lacks {absent} events, and reports"
-                f" {self.deleted} as deleted"
+                f"{track}: a span from {first} to before {self.next} lacks {pluralize(absent, 'event')},"
+                f" and reports {self.deleted} as deleted"
             )
 
     def split_at_deleted(self, track: Track, selection: Selection) -> list[Span]:

@@ -23,6 +23,7 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.index_rows import IDS, INDEXES, Index, Row, Sums, contradictions, rows_of
 from allsource.storage.model.log import MarkAt, PartitionState, StreamHead
 from allsource.storage.model.partition import tag_of
+from allsource.storage.model.printable import pluralize
 
 _STREAMS = 1000
 """The page size for listing streams."""
@@ -169,7 +170,7 @@ def _fault_of_chunks(entry: Entry, placed: PlacedPart) -> str:
     if found == (part.count, part.first_id, part.types):
         return ""
     return (
-        f"{part.count} events {part.types} from {part.first_id.hex()} are claimed, its "
+        f"it claims {pluralize(part.count, 'event')} {part.types} from {part.first_id.hex()}, its "
         f"chunks hold {found.count} {found.types} from {found.first_id.hex()}"
     )
 

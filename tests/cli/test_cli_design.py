@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import os
+import re
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,7 @@ import pytest
 
 from allsource.cli import options
 from allsource.cli.app import cli, run
+from allsource.storage.model.printable import pluralize
 
 WITHOUT_A_CLUSTER = {"init", "compile", "config secret", "backup list", "backup verify", "backup prune"}
 PREVIEW_SYNONYMS = {"--plan", "--preview", "--simulate", "--noop", "--no-act", "--what-if", "--check-only"}
@@ -190,3 +194,19 @@ def test_no_path_that_a_command_creates_is_named_like_a_query() -> None:
 )
 def test_a_duration_with_a_unit_is_converted_to_the_unit_of_its_option(line, name, value) -> None:
     assert parse(line)[1][name] == pytest.approx(value)
+
+
+def test_no_message_puts_a_count_before_a_fixed_plural() -> None:
+    """`pluralize` words a count, so that no command prints "1 events"."""
+    plural = re.compile(r" (deleted |parked )?(events|streams|faults|members|files|days|\w+\(s\))(?![\w/])")
+    offenders = [
+        f"{path.name}:{text.lineno}"
+        for path in Path(options.__file__).parent.rglob("*.py")
+        for text in ast.walk(ast.parse(path.read_text()))
+        if isinstance(text, ast.JoinedStr)
+        for value, after in pairwise(text.values)
+        if isinstance(after, ast.Constant) and plural.match(str(after.value))
+        if isinstance(value, ast.FormattedValue) and not ast.unparse(value.value).isupper()
+    ]
+    assert offenders == []
+    assert [pluralize(count, "event") for count in (0, 1, 1200)] == ["0 events", "1 event", "1,200 events"]

@@ -74,8 +74,8 @@ def nodes_chart(timeline: Timeline, window: Window) -> Element:
     bars: list[Element] = []
     for number, node in enumerate(timeline.nodes):
         y = number * _NODE_ROW
-        own = [one for one in timeline.injections if node in one.nodes]
-        down = [Span(one.injected, one.healed or timeline.end) for one in own]
+        own = [injection for injection in timeline.injections if node in injection.nodes]
+        down = [Span(injection.injected, injection.healed or timeline.end) for injection in own]
         bars.append(_bars(colour(timeline, node), [(y + 7, [(0, COLUMNS)])], 5))
         bars.append(_bars("down", [(y + 6, window.columns(down))], 7))
         parts.append(_label(node if len(node) <= 7 else f"…{node[-6:]}", y + 13, tag("title", "", node)))
@@ -130,7 +130,9 @@ def _leader_names(row: Row, window: Window, y: int) -> Iterator[Element]:
 def latency_chart(timeline: Timeline, window: Window, buckets: int) -> Element:
     """The median and the slowest append by time of completion, on a logarithmic scale."""
     attempts = timeline.history.attempts
-    first, last = (bisect_left(attempts, t, key=lambda one: one.ended) for t in (window.start, window.end))
+    first, last = (
+        bisect_left(attempts, t, key=lambda attempt: attempt.ended) for t in (window.start, window.end)
+    )
     latencies: dict[int, list[float]] = {}
     failed: set[int] = set()
     for attempt in attempts[first:last]:
@@ -150,7 +152,11 @@ def latency_chart(timeline: Timeline, window: Window, buckets: int) -> Element:
     for ms in (10.0**power for power in range(low, high + 1)):
         parts.append(tag("line", "grid", x1=0, x2="100%", y1=y(ms), y2=y(ms)))
         parts.append(_label(f"{ms:g} ms" if ms < 1000 else f"{ms / 1000:g} s", y(ms) + 3))
-    faults = [one.injected for one in timeline.injections if window.start <= one.injected <= window.end]
+    faults = [
+        injection.injected
+        for injection in timeline.injections
+        if window.start <= injection.injected <= window.end
+    ]
     for x in map(window.x, faults if len(faults) <= _MARKERS_MAX else ()):
         parts.append(tag("line", "injected", x1=x, x2=x, y1=0, y2=_PLOT))
     lines = [

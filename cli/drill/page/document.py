@@ -101,19 +101,19 @@ def _verdict(report: Report) -> tuple[str, str, str]:
 def _figures(report: Report) -> Element:
     takeovers = report.takeovers()
     missing = sum(fault.kind == "missing" for fault in report.faults)
-    figures = {
+    metrics = {
         "Writes acknowledged": f"{report.attempts.get(ACKNOWLEDGED, 0):,}",
         "Events lost": "unknown" if report.stopped and not missing else f"{missing:,}",
         "Median failover": _ms(percentile(takeovers, 50)) if takeovers else "unknown",
         "Longest failover": _ms(max(takeovers)) if takeovers else "unknown",
     }
-    return _definitions("figures", figures.items())
+    return _definitions("figures", metrics.items())
 
 
 def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterator[Element]:
     """The whole drill, and then the moments around each fault."""
     whole = Window(0.0, timeline.end)
-    median_s = percentile([one.ended - one.started for one in timeline.history.attempts], 50)
+    median_s = percentile([attempt.ended - attempt.started for attempt in timeline.history.attempts], 50)
     gap_min_s = max(OUTAGE_MIN_S, OUTAGE_MIN_LATENCIES * median_s)
     rows = _rows(report, timeline, range(timeline.partitions), whole, gap_min_s)
     nodes = [_key(f"led {colour(timeline, node)}", node) for node in timeline.nodes]
@@ -123,7 +123,7 @@ def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterato
     actions = [tag("li", "", tag("b", "bad", "✕"), f"node {fault.past}")]
     if fault.heal is not None:
         actions.append(tag("li", "", tag("b", "", "►"), "restarted" if fault.ends else "resumed"))
-    shown = f" The chart shows {len(rows)} of the partitions." if len(rows) < timeline.partitions else ""
+    remark = f" The chart shows {len(rows)} of the partitions." if len(rows) < timeline.partitions else ""
     yield _card(
         "Timeline",
         tag("h3", "", "Nodes"),
@@ -139,7 +139,7 @@ def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterato
             "p",
             "muted",
             f"“No writes” marks each failover, and every other gap of {_ms(gap_min_s)} or more between"
-            f" a partition's acknowledgements. Latency is plotted at the time an append ended.{shown}",
+            f" a partition's acknowledgements. Latency is plotted at the time an append ended.{remark}",
         ),
     )
     numbers = _chosen_rounds(report, timeline)
@@ -160,7 +160,7 @@ def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterato
 
 def _chosen_rounds(report: Report, timeline: Timeline) -> list[int]:
     """The numbers of the slowest rounds, in order. An unfinished round counts as the slowest."""
-    longest = {one.number: max(_takeovers(one), default=0.0) for one in report.rounds}
+    longest = {round_.number: max(_takeovers(round_), default=0.0) for round_ in report.rounds}
     numbers = range(1, len(timeline.injections) + 1)
     return sorted(sorted(numbers, key=lambda number: -longest.get(number, float("inf")))[:ROUNDS_MAX])
 

@@ -289,16 +289,14 @@ def test_the_unmodified_entry_is_valid() -> None:
 
 def test_a_first_id_that_differs_from_the_declared_one() -> None:
     (fault,) = claiming([of(changed(RIGHT, first_id=bytes(16)))])
-    assert fault.startswith(
-        f"partition 0: index 1, stream 's': 1 events ('T',) from {'0' * 32} are claimed"
-    )
+    assert fault.startswith(f"partition 0: index 1, stream 's': it claims 1 event ('T',) from {'0' * 32}")
     assert EVENT.id.hex() in fault
 
 
 @pytest.mark.parametrize("types", [("U",), ("T", "U"), ("T", "T")])
 def test_types_that_differ_from_the_declared_ones(types: tuple[str, ...]) -> None:
     (fault,) = claiming([of(changed(RIGHT, types=types))])
-    assert f"1 events {types} from" in fault
+    assert f"1 event {types} from" in fault
     assert "its chunks hold 1 ('T',)" in fault
 
 
