@@ -15,27 +15,27 @@ Connections. Anyone who can reach the port can send anything, so every cost is b
 
 Requests::
 
-    app                  the routes, probes and middleware
+    app                  collects the routes, and has the middleware
+    operations           declares a route on its handler
     guards               Host and Origin checks, request signatures, the founding id
     cors                 cross-origin requests from the console of another member
     proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
     negotiation          `Accept` and `Accept-Encoding`
-    callers              authentication
-    auditing             audit records of administrative requests
+    callers              authentication, and audit records of administrative requests
     queries              path and query parameters
     bodies               reads a body: JSON or msgpack, uncompressed, of bounded size
     rawjson, json_bodies, msgpack_bodies    decode bodies by shape; large ones in a thread
     appends              validates a decoded append
+    submission           submits a request to the service
     responses, errors    results and errors as responses
     shapes, schemas      the types and JSON Schemas of bodies
 
 Routes::
 
-    streams              appends, reads and cluster status
-    me                   the caller's name and grants
-    deletions            truncation, deletion and erasure
-    cluster              the cluster map and membership changes
-    activity             the recent traffic and failovers of the whole cluster
+    writes               appends, truncation, deletion and erasure
+    reads                streams, partitions, tags, marks and cluster status
+    about                the caller's grants, the probes, the metrics and the API's index
+    cluster              the cluster's recent activity, its map and membership changes
     checkpoints          checkpoints and consistent cuts
     retention            reading and replacing the retention policies
     scavenge             starting and following a scavenge

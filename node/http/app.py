@@ -1,17 +1,12 @@
-"""The HTTP application: routes, probes, and the middleware that every request passes.
-
-The probes bypass the service, so that a node that cannot serve can still report it.
-"""
+"""The HTTP application: its routes, and the middleware that every request passes."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from functools import lru_cache
+from itertools import starmap
 from typing import Protocol
 
-import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
@@ -21,44 +16,36 @@ from allsource.config.schema import Limits
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
 from allsource.node.http import cors
-from allsource.node.http.activity import activity_routes
-from allsource.node.http.backups import Backups, backup_routes
+from allsource.node.http.about import ApiRoutes, NodeRoutes
+from allsource.node.http.backups import BackupRoutes, Backups
 from allsource.node.http.callers import Callers
-from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
-from allsource.node.http.cluster import Controller, OldNodeCheck, cluster_routes
+from allsource.node.http.checkpoints import CheckpointRoutes, Checkpoints
+from allsource.node.http.cluster import ActivityRoutes, Controller, MembershipRoutes, OldNodeCheck
 from allsource.node.http.connection_context import connection_context_of
-from allsource.node.http.deletions import deletion_routes
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
-from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
-from allsource.node.http.groups.routes import Groups
+from allsource.node.http.errors import error_response, http_error, internal_error
+from allsource.node.http.groups.routes import GroupRoutes
 from allsource.node.http.guards import Hosts, check_founding, check_host, check_origin
-from allsource.node.http.me import me_routes
 from allsource.node.http.negotiation import check_acceptable
-from allsource.node.http.openapi import asyncapi
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
-from allsource.node.http.openapi.document import document
+from allsource.node.http.operations import handlers_of, operation_of, route_of
 from allsource.node.http.proxies import Proxies
-from allsource.node.http.queries import Query
-from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES, Answer, answer, respond
-from allsource.node.http.retention import retention_routes
-from allsource.node.http.scavenge import Scavenging, scavenge_routes
-from allsource.node.http.streams import Streams
+from allsource.node.http.queries import check_query
+from allsource.node.http.reads import Reads
+from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
+from allsource.node.http.retention import RetentionRoutes
+from allsource.node.http.scavenge import ScavengeRoutes, Scavenging
 from allsource.node.http.subscriptions.feed import Service
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
+from allsource.node.http.writes import Writes
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.retention.peers import PeerRequests
 from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
-
-METRICS_EFFORT = 32 << 10
-"""The cost of rendering `/metrics` (about 4 ms) in bytes parsed: two scrapes per loop iteration."""
-
-_PATTERN = re.compile(r":[^}]*}")
-"""aiohttp's pattern in a path parameter, which is removed from the list of routes."""
 
 _MEDIA_TYPES = {
     "/metrics": ("text/plain",),
@@ -138,96 +125,29 @@ def make_app(
     app.on_response_prepare.append(_add_browser_headers)
     subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
-    streams = Streams(service, limits, partitions, admission)
-    routes = [
-        *streams.routes(),
-        *deletion_routes(streams.submit, partitions),
-        *subscriptions.routes(),
-        *Groups(service, limits, partitions, admission).routes(),
-        *me_routes(callers),
+    shared = service, limits, partitions, admission
+    routes: list[object] = [
+        Writes(*shared),
+        Reads(*shared),
+        subscriptions,
+        GroupRoutes(*shared),
+        RetentionRoutes(*shared, audit, retention, peers),
+        ActivityRoutes(activity),
     ]
-    routes += retention_routes(service, limits, audit, retention, partitions, peers)
-    routes += activity_routes(activity)
     if checkpoints is not None:
-        routes += checkpoint_routes(checkpoints, audit)
+        routes.append(CheckpointRoutes(checkpoints, audit))
     if backups is not None:
-        routes += backup_routes(backups, secrets, partitions, audit)
+        routes.append(BackupRoutes(backups, secrets, partitions, audit))
     if scavenging is not None:
-        routes += scavenge_routes(scavenging, audit)
+        routes.append(ScavengeRoutes(scavenging, audit))
     if secrets:
-        routes += cluster_routes(secrets, controller, audit, check_old_node)
-    routes += _own_routes(metrics_render, readiness)
-    told = [f"{route.method} {_PATTERN.sub('}', route.path)}" for route in routes]
-    routes += _described(told, limits, partitions, proxies, requires_auth=callers is not None)
-    app.add_routes(routes)
+        routes.append(MembershipRoutes(secrets, controller, audit, check_old_node))
+    routes.append(NodeRoutes(callers, readiness, metrics_render))
+    handlers = {handler: operation for some in routes for handler, operation in handlers_of(some).items()}
+    api = ApiRoutes(handlers.values(), limits, partitions, proxies, requires_auth=callers is not None)
+    app.add_routes(starmap(route_of, (handlers | handlers_of(api)).items()))
+    app.router.add_get("/v1/", api.index)
     return app
-
-
-def _own_routes(
-    metrics_render: Callable[[], tuple[bytes, str]], readiness: Callable[[], Sequence[str]]
-) -> list[web.RouteDef]:
-    """The probes and the metrics."""
-
-    async def live(request: web.Request) -> web.Response:
-        return respond(request, {"status": "live"})
-
-    async def ready(request: web.Request) -> web.Response:
-        missing = list(readiness())
-        if not missing:
-            return respond(request, {"status": "ready"})
-        body = {"error": "not_ready", "message": "; ".join(missing), "definite": True, "missing": missing}
-        return respond(request, body, 503, {"Retry-After": str(RETRY_AFTER_S)})
-
-    async def metrics(request: web.Request) -> web.Response:
-        await connection_context_of(request).turn(METRICS_EFFORT)
-        body, content_type = metrics_render()
-        return Answer(body=body, headers={"Content-Type": content_type})
-
-    return [
-        web.get("/health/live", live),
-        web.get("/health/ready", ready),
-        web.get("/metrics", metrics),
-    ]
-
-
-def _described(
-    others: Sequence[str], limits: Limits, partitions: int, proxies: Proxies, *, requires_auth: bool
-) -> list[web.RouteDef]:
-    """The routes that describe the API: the index, OpenAPI and AsyncAPI. `others` are all other routes."""
-    routes = [*others, "GET /v1", f"GET {OPENAPI}", f"GET {ASYNCAPI}"]
-    description = document(routes, limits, partitions, requires_auth=requires_auth)
-
-    @lru_cache(maxsize=4)
-    def openapi_under(prefix: str) -> bytes:
-        return msgspec.json.encode(description | {"servers": [{"url": prefix}]} if prefix else description)
-
-    @lru_cache(maxsize=4)
-    def asyncapi_under(prefix: str) -> bytes:
-        return msgspec.json.encode(asyncapi.document(partitions, prefix))
-
-    async def index(request: web.Request) -> web.Response:
-        Query(request)
-        prefix = proxies.forwarded(request).prefix
-        listed = [route.replace(" ", f" {prefix}") for route in routes if " /v1/" in route]
-        pages = {"openapi": prefix + OPENAPI, "asyncapi": prefix + ASYNCAPI}
-        relative = OPENAPI.removeprefix(request.path if request.path.endswith("/") else "/")
-        link = {"Link": f'<{relative}>; rel="service-desc"'}  # RFC 8631
-        return respond(request, {"api": "allsource", "version": 1, **pages, "routes": listed}, headers=link)
-
-    async def openapi(request: web.Request) -> web.Response:
-        Query(request)
-        return answer(openapi_under(proxies.forwarded(request).prefix), JSON_TYPE)
-
-    async def subscriptions(request: web.Request) -> web.Response:
-        Query(request)
-        return answer(asyncapi_under(proxies.forwarded(request).prefix), JSON_TYPE)
-
-    return [
-        web.get("/v1", index),
-        web.get("/v1/", index),
-        web.get(OPENAPI, openapi),
-        web.get(ASYNCAPI, subscriptions),
-    ]
 
 
 def _media_types(request: web.Request) -> tuple[str, ...]:
@@ -289,6 +209,8 @@ def _every_answer(
             if FOUNDING_HEADER in request.headers:
                 check_founding(request.headers[FOUNDING_HEADER], founding_id())
             check_acceptable(request, _media_types(request))
+            if (operation := operation_of(request)) is not None and operation.is_versioned:
+                check_query(request, operation)
             return await handler(request)
         except AllsourceError as error:
             return error_response(request, error)

@@ -8,19 +8,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Protocol
 
 import msgspec
 from aiohttp import web
 
-from allsource.node.admission.users import WITH_CLUSTER_SECRET, User
+from allsource.node.admission.users import User
+from allsource.node.http import shapes
 from allsource.node.http.bodies import MSGPACK, read_body
-from allsource.node.http.callers import caller_of
+from allsource.node.http.callers import administrator
 from allsource.node.http.checkpoints import ReadCut
-from allsource.node.http.guards import NotSigned, check_signed
-from allsource.node.http.queries import Query, partition_in
+from allsource.node.http.operations import Operation, Parameter, Returns
+from allsource.node.http.queries import PARTITION, Query, partition_in
 from allsource.node.http.responses import answer, respond
 from allsource.node.observe.audit import Audit
+from allsource.storage.model.errors import DiskFull, Unavailable
+from allsource.storage.model.expected import VERSION_MAX
 
 AUDIT_INTERVAL_S = 60.0
 """A caller's reads are audited once in this time, because a backup makes thousands."""
@@ -58,60 +62,87 @@ class Backups(Protocol):
     def completed(self, age_s: float) -> None: ...
 
 
-def backup_routes(
-    backups: Backups, secrets: Sequence[str], partitions: int, audit: Audit
-) -> list[web.RouteDef]:
-    """The routes."""
-    readers: dict[tuple[str, str], float] = {}
+_INDEX = {"type": "integer", "minimum": 1, "maximum": VERSION_MAX, "default": 1}
 
-    def administrator(request: web.Request, body: bytes = b"") -> User:
-        caller = caller_of(request)
-        caller.check_again()
-        if caller.user.has("admin"):
-            return caller.user
-        try:
-            check_signed(
-                request.headers, secrets, request.method, request.raw_path, body, "a backup request"
-            )
-        except NotSigned as error:
-            audit.on_rejected(caller.user.name, request.remote or "", "back up", error.code)
-            raise
-        return WITH_CLUSTER_SECRET
 
-    def audit_read(name: str, address: str) -> None:
+@dataclass
+class BackupRoutes:
+    """The handlers."""
+
+    backups: Backups
+    secrets: Sequence[str]
+    partitions: int
+    audit: Audit
+    readers: dict[tuple[str, str], float] = field(default_factory=dict)
+
+    @Operation(
+        "POST /v1/backup/cut",
+        "readBackupCut",
+        {200: Returns("Each index is confirmed by a quorum.", shapes.CommitIndexes)},
+        body=ReadCut,
+        example={"hold": False},
+        is_signed=True,
+        role="admin",
+    )
+    async def cut(self, request: web.Request) -> web.Response:
+        """Read the commit indexes of the partitions that this node leads, for a backup.
+
+        Like `POST /v1/cut`, on every storage backend.
+        """
+        body = await read_body(request, _BODY_BYTES_MAX)
+        self._administrator(request, body.data)
+        return respond(request, await self.backups.commit_indexes(hold=body.decoded(ReadCut).hold))
+
+    @Operation(
+        "GET /v1/backup/logs/{partition}",
+        "readLogRecords",
+        {200: Returns("The first records of the range, in the log's own format.", MSGPACK)},
+        errors=(Unavailable,),
+        parameters=(
+            PARTITION,
+            Parameter("from", "query", "The first log index.", _INDEX),
+            Parameter("to", "query", "The last log index, which must be committed here.", _INDEX),
+        ),
+        is_signed=True,
+        role="admin",
+    )
+    async def page(self, request: web.Request) -> web.Response:
+        """Read committed log records of this node's replica of a partition."""
+        query = Query(request)
+        user = self._administrator(request)
+        found = self.backups.page(
+            partition_in(request, self.partitions), query.number("from", 1), query.number("to", 1)
+        )
+        self._audit_read(user.name, request.remote or "")
+        return answer(msgspec.msgpack.encode(found), MSGPACK)
+
+    @Operation(
+        "POST /v1/backup/done",
+        "reportBackup",
+        {200: Returns("The node has stored the time.", BackupDone)},
+        errors=(DiskFull,),
+        body=BackupDone,
+        example={"age_s": 12.5},
+        is_signed=True,
+        role="admin",
+    )
+    async def done(self, request: web.Request) -> web.Response:
+        """Tell this node that a backup is complete, for the metric of its age."""
+        body = await read_body(request, _BODY_BYTES_MAX)
+        user = self._administrator(request, body.data)
+        age_s = body.decoded(BackupDone).age_s
+        self.backups.completed(age_s)
+        self.audit.acted(user.name, request.remote or "", "complete a backup", "done")
+        return respond(request, {"age_s": age_s})
+
+    def _administrator(self, request: web.Request, body: bytes = b"") -> User:
+        return administrator(request, body, self.secrets, self.audit, "back up", "a backup request")
+
+    def _audit_read(self, name: str, address: str) -> None:
+        readers = self.readers
         now = time.monotonic()
         for reader in [reader for reader, at in readers.items() if now - at >= AUDIT_INTERVAL_S]:
             del readers[reader]
         if (name, address) not in readers:
             readers[name, address] = now
-            audit.acted(name, address, "read logs for a backup", "done")
-
-    async def cut(request: web.Request) -> web.Response:
-        Query(request)
-        body = await read_body(request, _BODY_BYTES_MAX)
-        administrator(request, body.data)
-        return respond(request, await backups.commit_indexes(hold=body.decoded(ReadCut).hold))
-
-    async def page(request: web.Request) -> web.Response:
-        query = Query(request, "from", "to")
-        user = administrator(request)
-        found = backups.page(
-            partition_in(request, partitions), query.number("from", 1), query.number("to", 1)
-        )
-        audit_read(user.name, request.remote or "")
-        return answer(msgspec.msgpack.encode(found), MSGPACK)
-
-    async def done(request: web.Request) -> web.Response:
-        Query(request)
-        body = await read_body(request, _BODY_BYTES_MAX)
-        user = administrator(request, body.data)
-        age_s = body.decoded(BackupDone).age_s
-        backups.completed(age_s)
-        audit.acted(user.name, request.remote or "", "complete a backup", "done")
-        return respond(request, {"age_s": age_s})
-
-    return [
-        web.post("/v1/backup/cut", cut),
-        web.get("/v1/backup/logs/{partition}", page),
-        web.post("/v1/backup/done", done),
-    ]
+            self.audit.acted(name, address, "read logs for a backup", "done")

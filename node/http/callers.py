@@ -1,4 +1,5 @@
-"""Authenticates HTTP requests if the cluster has a users file, before the handler reads the body.
+"""Authenticates HTTP requests if the cluster has a users file, before the handler reads the body, and
+audits what administrators do.
 
 The first of these credentials that is present decides::
 
@@ -7,7 +8,7 @@ The first of these credentials that is present decides::
                                     consume and delete everything
     the connection's certificate    names a user
 
-Of the routes, only the probes need no credential. `ROLE_OF` gives the role that each route requires;
+Of the routes, only the probes need no credential. A route's `Operation` gives the role that it requires;
 `node.admission.authorization` decides on requests to the service.
 
 With `auth.anonymous: allow`, a request with none of the three is treated as in a cluster without users. A
@@ -17,8 +18,8 @@ request with an invalid credential is always rejected.
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple, NoReturn
+from collections.abc import Awaitable, Sequence
+from typing import NamedTuple, NoReturn, TypeVar
 
 from aiohttp import web
 
@@ -28,67 +29,20 @@ from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
-from allsource.node.admission.grants import Grant, Role
+from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import WITH_CLIENT_SECRET, WITH_CLUSTER_SECRET, User, Users
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.bodies import read_ahead
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.guards import NotSigned, check_signed
+from allsource.node.http.operations import operation_of
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.errors import Rejected
+from allsource.storage.model.errors import AllsourceError, Rejected
 
 SIGNED_BYTES_MAX = 64 << 10
 """The limit for a signed body, which has to be read before the caller is authenticated."""
 
-PROBES = frozenset(("GET /health/live", "GET /health/ready"))
-"""The routes that need no authentication."""
-
-ROLE_OF: Mapping[str, Role | None] = {
-    "GET /v1": None,
-    "GET /v1/": None,
-    "GET /v1/openapi.json": None,
-    "GET /v1/asyncapi.json": None,
-    "POST /v1/streams/{stream}/events": None,
-    "POST /v1/append": None,
-    "POST /v1/streams/{stream}/truncate": None,
-    "POST /v1/streams/{stream}/erase": None,
-    "DELETE /v1/streams/{stream}": None,
-    "GET /v1/streams/{stream}/events": None,
-    "GET /v1/streams/{stream}": None,
-    "GET /v1/streams": None,
-    "GET /v1/partitions/{partition}/events": None,
-    "GET /v1/partitions/{partition}/marks/{name}": None,
-    "GET /v1/tags/{tag}/events": None,
-    "GET /v1/subscribe": None,
-    "GET /v1/groups": None,
-    "GET /v1/groups/{name}": None,
-    "GET /v1/groups/{name}/parked": None,
-    "POST /v1/groups/{name}/pause": None,
-    "POST /v1/groups/{name}/resume": None,
-    "POST /v1/groups/{name}/replay": None,
-    "POST /v1/groups/{name}/skip": None,
-    "GET /v1/retention": None,
-    "PUT /v1/retention": None,
-    "POST /v1/retention/resume": None,
-    "GET /v1/me": None,
-    "GET /v1/cluster": None,
-    "GET /v1/cluster/activity": None,
-    "GET /v1/cluster/map": None,
-    "POST /v1/cluster/apply": "admin",
-    "POST /v1/cluster/remove": "admin",
-    "POST /v1/cluster/replace": "admin",
-    "POST /v1/cluster/join": "admin",
-    "POST /v1/backup/cut": "admin",
-    "GET /v1/backup/logs/{partition}": "admin",
-    "POST /v1/backup/done": "admin",
-    "POST /v1/cut": "ops",
-    "POST /v1/checkpoints": "ops",
-    "GET /v1/checkpoints": "ops",
-    "DELETE /v1/checkpoints/{name}": "ops",
-    "POST /v1/scavenge": "admin",
-    "GET /v1/scavenge": "admin",
-    "GET /metrics": "ops",
-}
-"""The role that each route requires. None: any user may call it, subject to the grants for the request."""
+_T = TypeVar("_T")
 
 
 class Unauthorized(Rejected):
@@ -129,6 +83,48 @@ def caller_of(request: web.BaseRequest) -> Caller:
     return found
 
 
+def administrator(
+    request: web.Request, body: bytes, secrets: Sequence[str], audit: Audit, action: str, kind: str
+) -> User:
+    """The caller, who must have the role `admin` or sign the request even in a cluster without users.
+    A rejection is audited as the `action`, and its error names the `kind` of request."""
+    caller = caller_of(request)
+    caller.check_again()
+    if caller.user.has("admin"):
+        return caller.user
+    try:
+        check_signed(request.headers, secrets, request.method, request.raw_path, body, kind)
+    except NotSigned as error:
+        audit.on_rejected(caller.user.name, request.remote or "", action, error.code)
+        raise
+    return WITH_CLUSTER_SECRET
+
+
+async def audited(
+    audit: Audit,
+    request: web.Request,
+    what: str,
+    act: Awaitable[_T],
+    user: User | None = None,
+    *,
+    repeats: bool = False,
+) -> _T:
+    """Await `act` and audit its outcome.
+
+    `user` overrides the request's caller. `repeats` marks an action that a program retries every second,
+    whose failures are logged at a limited rate.
+    """
+    who, address = (user or caller_of(request).user).name, request.remote or ""
+    try:
+        result = await act
+    except Exception as error:  # audit internal errors too: the action may have taken effect
+        code = error.code if isinstance(error, AllsourceError) else AllsourceError.code
+        (audit.on_rejected if repeats else audit.acted)(who, address, what, code)
+        raise
+    audit.acted(who, address, what, "done")
+    return result
+
+
 class Callers:
     """Authenticates requests. `client_secrets` and `secrets` hold the current and previous client and
     cluster secrets. `accounts` counts the users' connections."""
@@ -153,27 +149,28 @@ class Callers:
     def admits_anonymously(self, request: web.Request) -> bool:
         """Whether the request is admitted only because anonymous callers are: it has no credential, or has
         the client secret on a route that needs a user with the role `ops`."""
-        if not self.allows_anonymous or (route := _route_of(request)) in PROBES:
+        operation = operation_of(request)
+        if not self.allows_anonymous or (operation is not None and operation.is_public):
             return False
         if SIGNATURE_HEADER in request.headers:
             return False
         if "Authorization" in request.headers:
-            return ROLE_OF.get(route) == "ops" and self._is_client_secret(_bearer_in(request))
+            needs_ops = operation is not None and operation.role == "ops"
+            return needs_ops and self._is_client_secret(_bearer_in(request))
         return not connection_context_of(request).certified
 
     async def admit(self, request: web.Request) -> None:
         """Authenticate a request. Raises `Unauthorized`, or `AccessDenied` if the route's role is
         missing."""
-        route = _route_of(request)
-        if route in PROBES or self.admits_anonymously(request):
+        operation = operation_of(request)
+        if (operation is not None and operation.is_public) or self.admits_anonymously(request):
             return
         caller = await self._find(request)
         if caller is None:
             self._reject(request)
-        role = ROLE_OF[route] if route else None
-        if role is not None and not caller.user.has(role):
+        if operation is not None and (role := operation.role) is not None and not caller.user.has(role):
             origin = origin_of((request.remote,))
-            self._audit.on_rejected(caller.user.name, origin, route, f"lacks the role {role}")
+            self._audit.on_rejected(caller.user.name, origin, operation.route, f"lacks the role {role}")
             raise denied(caller.user, MissingGrant(role))
         if not caller.user.is_superuser and self._accounts is not None:
             self._count(request, caller.user.name, self._accounts)
@@ -229,15 +226,6 @@ class Callers:
             else "this cluster requires authentication: send 'Authorization: Bearer TOKEN' (`allsource "
             "users add` creates a token)"
         )
-
-
-def _route_of(request: web.Request) -> str:
-    """The route as `METHOD /path`; empty if no route matched."""
-    info = request.match_info
-    if info.http_exception is not None or info.route.resource is None:
-        return ""
-    method = "GET" if request.method == "HEAD" else request.method
-    return f"{method} {info.route.resource.canonical}"
 
 
 def _bearer_in(request: web.BaseRequest) -> str:

@@ -1,39 +1,26 @@
 """`/v1/checkpoints` and `/v1/cut`: create, list and remove this node's checkpoints.
 
-::
-
-    POST /v1/cut {"hold": true}
-        200 {"node", "commit_indexes": [index or null, ...]}; see `node.cut`
-    POST /v1/checkpoints {"name": "before-upgrade", "cut"?: [index, ...]}
-        201 {"name", "node", "path", "taken", "size_bytes"}
-        400 invalid name · 409 the name exists, or too many checkpoints · 501 unsupported by the backend
-        503 the disk is nearly full, or another checkpoint is in progress
-        500 "checkpoint_failed": it could not be created, and nothing of it remains
-    GET  /v1/checkpoints
-        200 {"node", "checkpoints": [...]}; "taken" is null for one that was opened as a repository
-    DELETE /v1/checkpoints/{name}
-        200 the removed checkpoint · 404 not found
-        500 "checkpoint_failed": it is in use, or is no longer a checkpoint
-
 A request concerns only the node that receives it, and is never forwarded.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Annotated, Any, Protocol
 
 import msgspec
 from aiohttp import web
 
-from allsource.node.http import schemas
-from allsource.node.http.auditing import audited
+from allsource.node.http import schemas, shapes
 from allsource.node.http.bodies import read_body
-from allsource.node.http.callers import caller_of
-from allsource.node.http.queries import Query
+from allsource.node.http.callers import audited, caller_of
+from allsource.node.http.operations import Operation, Parameter, Returns
 from allsource.node.http.responses import respond
 from allsource.node.observe.audit import Audit
+from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed, TooManyCheckpoints
 from allsource.storage.model.entry import NUMBERS_END
+from allsource.storage.model.errors import CheckpointsUnsupported, DiskFull, NotFound
 
 BODY_BYTES_MAX = 32 << 10
 """Enough for a name and a cut of 1024 partitions."""
@@ -75,37 +62,81 @@ class Checkpoints(Protocol):
     async def remove(self, name: str) -> dict[str, Any]: ...
 
 
-def checkpoint_routes(checkpoints: Checkpoints, audit: Audit) -> list[web.RouteDef]:
-    """The routes."""
+_NAME = Parameter("name", "path", "The checkpoint's name.", schemas.CHECKPOINT, "monday")
+_MONDAY = {
+    "name": "monday",
+    "node": "n1",
+    "path": "/var/lib/allsource/n1/checkpoints/monday",
+    "taken": "2026-11-24T14:11:41+00:00",
+    "size_bytes": 43589,
+}
 
-    async def cut(request: web.Request) -> web.Response:
-        Query(request)
+
+@dataclass
+class CheckpointRoutes:
+    """The handlers."""
+
+    checkpoints: Checkpoints
+    audit: Audit
+
+    @Operation(
+        "POST /v1/cut",
+        "readCommitIndexes",
+        {200: Returns("Each index is confirmed by a quorum.", shapes.CommitIndexes)},
+        errors=(CheckpointsUnsupported,),
+        body=ReadCut,
+        example={"hold": False},
+        role="ops",
+    )
+    async def cut(self, request: web.Request) -> web.Response:
+        """Read the commit indexes of the partitions that this node leads, for a consistent cut.
+
+        With `hold`, the node first holds new appends, for one second at most. Without it, the node releases
+        them afterwards. `allsource checkpoint` sends both requests to all nodes.
+        """
         body = await read_body(request, BODY_BYTES_MAX)
         caller_of(request).check_again()
-        return respond(request, await checkpoints.commit_indexes(hold=body.decoded(ReadCut).hold))
+        return respond(request, await self.checkpoints.commit_indexes(hold=body.decoded(ReadCut).hold))
 
-    async def make(request: web.Request) -> web.Response:
-        Query(request)
+    @Operation(
+        "POST /v1/checkpoints",
+        "makeCheckpoint",
+        {201: Returns("The checkpoint was created.", shapes.CheckpointFacts, _MONDAY)},
+        errors=(CheckpointExists, TooManyCheckpoints, CheckpointFailed, CheckpointsUnsupported, DiskFull),
+        body=CheckpointName,
+        example={"name": "monday"},
+        role="ops",
+    )
+    async def make(self, request: web.Request) -> web.Response:
+        """Create a checkpoint of this node's store while the node keeps serving."""
         body = await read_body(request, BODY_BYTES_MAX)
         caller_of(request).check_again()
         asked = body.decoded(CheckpointName)
-        making = checkpoints.make(asked.name, None if asked.cut is msgspec.UNSET else asked.cut)
-        made = audited(audit, request, f"make checkpoint {asked.name[:80]}", making)
+        making = self.checkpoints.make(asked.name, None if asked.cut is msgspec.UNSET else asked.cut)
+        made = audited(self.audit, request, f"make checkpoint {asked.name[:80]}", making)
         return respond(request, await made, 201)
 
-    async def listed(request: web.Request) -> web.Response:
-        Query(request)
-        return respond(request, await checkpoints.listed())
+    @Operation(
+        "GET /v1/checkpoints",
+        "listCheckpoints",
+        {200: Returns("The checkpoints.", shapes.CheckpointList, {"node": "n1", "checkpoints": [_MONDAY]})},
+        errors=(CheckpointsUnsupported,),
+        role="ops",
+    )
+    async def list_all(self, request: web.Request) -> web.Response:
+        """List this node's checkpoints."""
+        return respond(request, await self.checkpoints.listed())
 
-    async def remove(request: web.Request) -> web.Response:
-        Query(request)
+    @Operation(
+        "DELETE /v1/checkpoints/{name}",
+        "removeCheckpoint",
+        {200: Returns("The removed checkpoint.", shapes.CheckpointFacts, _MONDAY)},
+        errors=(NotFound, CheckpointFailed, CheckpointsUnsupported),
+        parameters=(_NAME,),
+        role="ops",
+    )
+    async def remove(self, request: web.Request) -> web.Response:
+        """Remove a checkpoint."""
         name = request.match_info["name"]
-        removed = audited(audit, request, f"remove checkpoint {name}", checkpoints.remove(name))
+        removed = audited(self.audit, request, f"remove checkpoint {name}", self.checkpoints.remove(name))
         return respond(request, await removed)
-
-    return [
-        web.post("/v1/cut", cut),
-        web.post("/v1/checkpoints", make),
-        web.get("/v1/checkpoints", listed),
-        web.delete("/v1/checkpoints/{name:[^/]+}", remove),
-    ]

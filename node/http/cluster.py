@@ -1,26 +1,17 @@
-"""`/v1/cluster/...`: read the cluster map and change the members.
-
-::
-
-    GET  /v1/cluster/map
-    POST /v1/cluster/apply    {"map_version", "members": [{"id", "host", "port", "http_port", "zone"?}],
-                               "replication_factor"}
-    POST /v1/cluster/remove   {"map_version", "node", "dead"?: bool}
-    POST /v1/cluster/replace  {"map_version", "node"}
-    POST /v1/cluster/join     {"id", "host", "port", "http_port", "zone"?, "replica_id", "partitions",
-                               "replication_factor"}     sent by a new node
-
-    200 the cluster map after the change · 403 not signed with the cluster secret · 400 invalid change
-    409 "map_changed": the map has a newer version, so the approved plan may be out of date
+"""`/v1/cluster/...`: read the cluster's recent activity and its map, and change the members.
 
 `cluster.membership.changes` computes the new map, and the controller commits it exactly once. A change is
 signed and names the map version that it was planned for, so an eavesdropper can neither alter nor replay
 it. (Joining twice has no effect.)
+
+In the activity, every user sees the leaders and the nodes' states, as in `GET /v1/cluster`. Traffic, sizes
+and lag need the role `ops` or `admin`, like the sizes and positions there.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Any, Protocol, TypeVar
 
@@ -32,18 +23,22 @@ from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.protocol.log_formats import FORMAT_HEADER
 from allsource.config.fields import fields_of
 from allsource.config.schema import NODES_MAX, NodeSettings
-from allsource.node.admission.users import WITH_CLUSTER_SECRET
-from allsource.node.http.auditing import audited
-from allsource.node.http.bodies import read_body
-from allsource.node.http.callers import caller_of
-from allsource.node.http.guards import NotSigned, check_signed
+from allsource.node.activity.recorder import ActivityRecorder
+from allsource.node.activity.report import ClusterActivity
+from allsource.node.http.bodies import MSGPACK, read_body
+from allsource.node.http.callers import administrator, audited, caller_of
+from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.negotiation import preferred_type
+from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import Query
-from allsource.node.http.responses import respond
+from allsource.node.http.responses import JSON_TYPE, VALUE_TYPES, answer, respond
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.errors import InvalidRequest, NoOwner
+from allsource.storage.model.errors import DiskFull, InvalidRequest, MapChanged, NoOwner, OutcomeUnknown
 
 CHANGE_BYTES_MAX = 64 << 10
 """Twice the size of fifteen members with the longest allowed names."""
+ACTIVITY_EFFORT = 32 << 10
+"""The cost of a complete activity report in bytes parsed: two of them per loop iteration."""
 
 Change = Callable[[ClusterMap], ClusterMap]
 OldNodeCheck = Callable[[str], Awaitable[None]]
@@ -124,62 +119,158 @@ class ReplaceMember(_Change, forbid_unknown_fields=True, kw_only=True):
 
 
 _Body = TypeVar("_Body", bound=msgspec.Struct)
+_T = TypeVar("_T")
 
 
-def cluster_routes(
-    secrets: Sequence[str],
-    controller: Callable[[], Controller | None],
-    audit: Audit,
-    check_old_node: OldNodeCheck | None = None,
-) -> list[web.RouteDef]:
-    """The five routes. `secrets` holds the cluster secret and, during a rotation, the previous one.
+@dataclass
+class ActivityRoutes:
+    """The handler. `recorder` returns None until this node has joined."""
+
+    recorder: Callable[[], ActivityRecorder | None]
+
+    @Operation(
+        "GET /v1/cluster/activity",
+        "readClusterActivity",
+        {200: Returns("The history as this node saw it.", ClusterActivity)},
+        errors=(NoOwner,),
+        parameters=(
+            Parameter("after", "query", "The `cursor` of an earlier response.", {"type": "string"}),
+        ),
+    )
+    async def activity(self, request: web.Request) -> web.Response:
+        """Read the last 15 minutes of the whole cluster: traffic, changes of leaders and nodes, and lag.
+
+        If the cluster has a users file, `samples` and `lag` require the role `ops` or `admin`.
+        """
+        after, recorder = Query(request).text("after"), _joined(self.recorder())
+        if not recorder.continues(after):
+            await connection_context_of(request).turn(ACTIVITY_EFFORT)
+        caller = caller_of(request)
+        caller.check_again()
+        user = caller.user
+        report = recorder.report(
+            after, redacted=not (user.is_superuser or user.has("ops") or user.has("admin"))
+        )
+        if preferred_type(request, VALUE_TYPES) == MSGPACK:
+            return answer(msgspec.msgpack.encode(report), MSGPACK)
+        return answer(msgspec.json.encode(report) + b"\n", JSON_TYPE)
+
+
+def _membership_change(route: str, name: str, body: type, example: dict[str, Any]) -> Operation:
+    return Operation(
+        route,
+        name,
+        {200: Returns("The new cluster map. Replicas move in the background.", ClusterMap)},
+        errors=(*NEEDS_LEADER, DiskFull, MapChanged, OutcomeUnknown),
+        body=body,
+        example=example,
+        role="admin",
+        is_signed=True,
+    )
+
+
+_NODE = {"id": "n4", "host": "10.0.0.4", "port": 7104, "http_port": 8104}
+
+
+@dataclass
+class MembershipRoutes:
+    """The handlers. `secrets` holds the cluster secret and, during a rotation, the previous one.
     `controller` returns None until this node has joined."""
 
-    def present() -> Controller:
-        found = controller()
-        if found is None:
-            raise NoOwner("this node has not joined the cluster yet; use another node")
-        return found
+    secrets: Sequence[str]
+    controller: Callable[[], Controller | None]
+    audit: Audit
+    check_old_node: OldNodeCheck | None = None
 
-    async def shown(request: web.Request) -> web.Response:
-        Query(request)
-        return _answer(request, present().map)
+    @Operation(
+        "GET /v1/cluster/map",
+        "readClusterMap",
+        {200: Returns("The map as this node knows it.", ClusterMap)},
+        errors=NEEDS_LEADER,
+    )
+    async def read_map(self, request: web.Request) -> web.Response:
+        """Read the cluster map: the members, and the replicas of each partition.
 
-    def post(
-        name: str, kind: type[_Body], act: Callable[[Controller, _Body], Awaitable[ClusterMap]]
-    ) -> Any:
-        async def change(request: web.Request, joined: Controller, asked: _Body) -> ClusterMap:
-            if isinstance(asked, Newcomer) and check_old_node and FORMAT_HEADER not in request.headers:
-                await check_old_node(asked.id)
-            return await act(joined, asked)
+        `replicas` has one row per partition, with the preferred leader first. The last row is for the
+        partition that stores the map itself. `n4@7` is the replica that n4 started at version 7 of the map.
+        """
+        return _answer(request, _joined(self.controller()).map)
 
-        async def handle(request: web.Request) -> web.Response:
-            Query(request)
-            body = await read_body(request, CHANGE_BYTES_MAX)
-            caller_of(request).check_again()
-            user = caller_of(request).user
-            if not user.has("admin"):
-                try:
-                    check_signed(request.headers, secrets, request.method, request.raw_path, body.data)
-                except NotSigned as error:
-                    audit.on_rejected(user.name, request.remote or "", name, error.code)
-                    raise
-                user = WITH_CLUSTER_SECRET
-            asked = body.decoded(kind)
-            what = f"{name} {_affected_members(asked)}"
-            done = change(request, present(), asked)
-            found = await audited(audit, request, what, done, user=user, repeats=name == "join")
-            return _answer(request, found)
+    @_membership_change(
+        "POST /v1/cluster/apply",
+        "applyMembers",
+        ApplyMembers,
+        {"map_version": 0, "members": [_NODE], "replication_factor": 1},
+    )
+    async def apply(self, request: web.Request) -> web.Response:
+        """Set the list of members.
 
-        return web.post(f"/v1/cluster/{name}", handle)
+        Unlisted members leave, and new ones may join. `allsource cluster apply FILE` shows the plan and
+        then sends this request.
+        """
+        return await self._change(request, "apply", ApplyMembers, _apply)
 
-    return [
-        web.get("/v1/cluster/map", shown),
-        post("apply", ApplyMembers, _apply),
-        post("remove", RemoveMember, _remove),
-        post("replace", ReplaceMember, _replace),
-        post("join", Newcomer, _join),
-    ]
+    @_membership_change(
+        "POST /v1/cluster/remove", "removeMember", RemoveMember, {"map_version": 0, "node": "n3"}
+    )
+    async def remove(self, request: web.Request) -> web.Response:
+        """Remove a member.
+
+        The other members take over its replicas, and then it leaves the cluster.
+        """
+        return await self._change(request, "remove", RemoveMember, _remove)
+
+    @_membership_change(
+        "POST /v1/cluster/replace", "replaceMember", ReplaceMember, {"map_version": 0, "node": "n2"}
+    )
+    async def replace(self, request: web.Request) -> web.Response:
+        """Replace a member with a node of the same name that has an empty data directory.
+
+        The member must be down.
+        """
+        return await self._change(request, "replace", ReplaceMember, _replace)
+
+    @_membership_change(
+        "POST /v1/cluster/join",
+        "join",
+        Newcomer,
+        {
+            **_NODE,
+            "replica_id": "6b3f0f6e-3c0e-5d0a-9a53-0d2f6d1f2f11",
+            "partitions": 32,
+            "replication_factor": 3,
+        },
+    )
+    async def join(self, request: web.Request) -> web.Response:
+        """Join the cluster (sent by a new node)."""
+        return await self._change(request, "join", Newcomer, _join)
+
+    async def _change(
+        self,
+        request: web.Request,
+        name: str,
+        kind: type[_Body],
+        act: Callable[[Controller, _Body], Awaitable[ClusterMap]],
+    ) -> web.Response:
+        body = await read_body(request, CHANGE_BYTES_MAX)
+        user = administrator(request, body.data, self.secrets, self.audit, name, "a membership change")
+        asked, controller = body.decoded(kind), _joined(self.controller())
+
+        async def change() -> ClusterMap:
+            if isinstance(asked, Newcomer) and self.check_old_node and FORMAT_HEADER not in request.headers:
+                await self.check_old_node(asked.id)
+            return await act(controller, asked)
+
+        what = f"{name} {_affected_members(asked)}"
+        return _answer(
+            request, await audited(self.audit, request, what, change(), user, repeats=name == "join")
+        )
+
+
+def _joined(component: _T | None) -> _T:
+    if component is None:
+        raise NoOwner("this node has not joined the cluster yet; use another node")
+    return component
 
 
 async def _apply(controller: Controller, asked: ApplyMembers) -> ClusterMap:

@@ -131,12 +131,7 @@ def check_founding(meant: str, ours: str) -> None:
 
 
 def check_signed(
-    headers: Mapping[str, str],
-    secrets: Iterable[str],
-    method: str,
-    target: str,
-    body: bytes,
-    what: str = "a membership change",
+    headers: Mapping[str, str], secrets: Iterable[str], method: str, target: str, body: bytes, what: str
 ) -> None:
     """Raise `NotSigned` unless the request has a valid signature."""
     fault = fault_of(headers.get(SIGNATURE_HEADER, ""), secrets, method, target, body)

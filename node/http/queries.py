@@ -1,4 +1,5 @@
-"""Parses a URL: stream ids, partitions, query parameters and the timeout.
+"""The parameters that several routes share, and the parsing of a URL: stream ids, partitions, query
+parameters and the timeout.
 
 An unknown, repeated or out-of-range parameter is rejected with a message that says what is allowed.
 """
@@ -6,21 +7,81 @@ An unknown, repeated or out-of-range parameter is rejected with a message that s
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
 
-from allsource.cluster.protocol.requests import TYPES_MAX
+from allsource.cluster.protocol.requests import TYPES_MAX, parse_token
 from allsource.config.schema import Limits
+from allsource.node.http import schemas
+from allsource.node.http.operations import Operation, Parameter
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
 from allsource.storage.model.groups import check_group
-from allsource.storage.model.partition import check_beginning, check_name, check_stream_id, check_tag
+from allsource.storage.model.partition import (
+    STREAM_ID_BYTES_MAX,
+    check_beginning,
+    check_name,
+    check_stream_id,
+    check_tag,
+)
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000
+DEFAULT_LIMIT = 100
+
+STREAM = Parameter("stream", "path", "The stream's id, percent-encoded.", schemas.NAME, "order-1")
+PARTITION = Parameter("partition", "path", "The partition's number.", {"type": "integer", "minimum": 0}, 8)
+ID = Parameter(
+    "id",
+    "query",
+    "The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`.",
+    schemas.NAME,
+)
+LIMIT = Parameter(
+    "limit",
+    "query",
+    "The maximum number of events, capped at `limits.read_events_max`.",
+    {**schemas.NUMBER, "default": DEFAULT_LIMIT},
+)
+CONSISTENCY = (
+    Parameter(
+        "consistency",
+        "query",
+        "`linearizable` sees every append acknowledged before the read; `local` reads from any replica "
+        "and may be slightly stale.",
+        schemas.choice("linearizable", "local"),
+    ),
+    Parameter(
+        "token",
+        "query",
+        "With `local`: the consistency token of an append that the read must see.",
+        schemas.TOKEN,
+    ),
+)
+TYPES = Parameter(
+    "type",
+    "query",
+    "Only events of this type; may be given several times.",
+    {"type": "array", "items": schemas.EVENT_TYPE, "maxItems": TYPES_MAX},
+)
+NOT_TYPES = TYPES._replace(name="not_type", about="No events of this type; may be given several times.")
+PREFIX = Parameter(
+    "prefix",
+    "query",
+    "Only events of streams whose ids have this prefix.",
+    {"type": "string", "maxLength": STREAM_ID_BYTES_MAX, "pattern": schemas.BEGINNING},
+)
+TIMEOUTS = (
+    Parameter(
+        "timeout",
+        "query",
+        "The request's timeout: `1500ms`, `2s`, or a number of milliseconds.",
+        schemas.TIMEOUT,
+    ),
+    Parameter("X-Request-Timeout", "header", "Like `timeout`, which takes precedence.", schemas.TIMEOUT),
+)
 
 _DURATION = re.compile(r"([1-9][0-9]{0,4})(ms|s)?")
 _NAME_SEGMENT = 3  # of ("/", "v1", "streams", STREAM, ...), and of tags and groups
@@ -76,21 +137,25 @@ def partition_in(request: web.Request, partitions: int) -> int:
     return int(text)
 
 
-class Query:
-    """The query parameters of one request. Each value is validated when it is read."""
+def check_query(request: web.Request, operation: Operation) -> None:
+    """Raise `InvalidRequest` unless the operation has each query parameter, and only lists repeat."""
+    try:
+        unquote_to_bytes(request.rel_url.raw_query_string).decode()
+    except UnicodeDecodeError as error:  # aiohttp would keep such a value undecoded: `caf%E9`
+        raise InvalidRequest("the query is not UTF-8 when it is decoded") from error
+    known = operation.query_parameters
+    for name in request.query:
+        if name not in known:
+            raise InvalidRequest(f"unknown query parameter {name!r}; known here: {', '.join(known)}")
+        if known[name].schema.get("type") != "array" and len(request.query.getall(name)) > 1:
+            raise InvalidRequest(f"query parameter {name!r} is given twice")
 
-    def __init__(self, request: web.Request, *known: str, repeated: Sequence[str] = ()) -> None:
-        """`repeated`: those that may be given several times."""
-        try:
-            unquote_to_bytes(request.rel_url.raw_query_string).decode()
-        except UnicodeDecodeError as error:  # aiohttp would keep such a value undecoded: `caf%E9`
-            raise InvalidRequest("the query is not UTF-8 when it is decoded") from error
-        allowed = ("timeout", *known, *repeated)
-        for name in request.query:
-            if name not in allowed:
-                raise InvalidRequest(f"unknown query parameter {name!r}; known here: {', '.join(allowed)}")
-            if name not in repeated and len(request.query.getall(name)) > 1:
-                raise InvalidRequest(f"query parameter {name!r} is given twice")
+
+class Query:
+    """The query parameters of one request, which `check_query` has passed. Each value is validated when it
+    is read."""
+
+    def __init__(self, request: web.Request) -> None:
         self._values = request.query
         self._headers = request.headers
 
@@ -111,6 +176,24 @@ class Query:
         if text not in (default, other):
             raise InvalidRequest(f'query parameter {name!r} must be "{default}" or "{other}", not {text!r}')
         return text == default
+
+    def flag(self, name: str) -> bool:
+        """Whether the parameter is `true`. The default is `false`."""
+        return not self.choice(name, "false", "true")
+
+    def limit(self, highest: int) -> int:
+        """The size of a page. A larger `limit` than `highest` is not an error."""
+        return min(self.number("limit", DEFAULT_LIMIT), highest)
+
+    def is_local(self) -> bool:
+        """Whether any replica may serve the read."""
+        return not self.choice("consistency", "linearizable", "local")
+
+    def token(self, partition: int) -> str:
+        """The consistency token, which must be one of this partition; empty if it is not given."""
+        token = self.text("token")
+        parse_token(token, partition)
+        return token
 
     def text(self, name: str) -> str:
         """The parameter as it is, empty if it is not given."""

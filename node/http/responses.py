@@ -155,7 +155,7 @@ def _appended_part(part: AppendedStream) -> AppendedPart:
     return {"stream": part.stream, "first_version": part.first_version, "last_version": part.last_version}
 
 
-def stream_facts(page: StreamPage | StreamInfo) -> StreamFacts:
+def stream_info(page: StreamPage | StreamInfo) -> StreamFacts:
     """The body of `GET /v1/streams/{stream}`."""
     return {
         "stream": page.stream,
@@ -171,7 +171,7 @@ def stream_list(streams: Sequence[StreamInfo], limit: int) -> StreamList:
     """The body of `GET /v1/streams`. A full page may have a next page."""
     return {
         "next_after": streams[-1].stream if len(streams) == limit else None,
-        "streams": list(map(stream_facts, streams)),
+        "streams": list(map(stream_info, streams)),
     }
 
 

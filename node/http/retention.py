@@ -11,19 +11,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Annotated, Any, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from allsource.config.schema import Limits
-from allsource.node.admission.pipeline import Service
+from allsource.node.http import schemas
 from allsource.node.http.bodies import read_body, read_bytes
 from allsource.node.http.callers import SIGNED_BYTES_MAX, caller_of
 from allsource.node.http.errors import PreconditionFailed
-from allsource.node.http.queries import Query
+from allsource.node.http.operations import APPENDS, NEEDS_LEADER, Operation, Parameter, Returns
+from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.responses import respond
+from allsource.node.http.submission import ServiceRoutes
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.internal import within
 from allsource.node.retention.peers import PeerRequests
@@ -34,8 +36,10 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import (
     InvalidRequest,
     NoOwner,
+    OutcomeUnknown,
     Overloaded,
     Unavailable,
+    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import new_event_id
@@ -113,31 +117,87 @@ class _PeerPreview(msgspec.Struct):
     by_partition: list[PartitionEffects]
 
 
-def retention_routes(
-    service: Service,
-    limits: Limits,
-    audit: Audit,
-    retention: Callable[[], Retention | None],
-    partitions: int,
-    peers: PeerRequests | None,
-) -> list[web.RouteDef]:
-    """The routes. `retention` returns None until this node has joined."""
-    previewing = asyncio.Lock()
+_POLICIES = {"policies": [{"prefix": "metrics-", "max_age": "30d"}]}
+_CHANGED = Returns("The policies. `ETag` has their version.", PoliciesSet, _POLICIES)
+_CHANGE_PARAMETERS = (
+    Parameter(
+        "dry_run", "query", "Change nothing, and report what the change would delete now.", schemas.FLAG
+    ),
+    Parameter(
+        "local",
+        "query",
+        "With `dry_run`: examine only this node's current replicas, and report each one.",
+        schemas.FLAG,
+    ),
+    Parameter(
+        "If-Match", "header", "The `ETag` of the policies that the request replaces.", {"type": "string"}
+    ),
+    *TIMEOUTS,
+)
 
-    async def get(request: web.Request) -> web.Response:
-        submit, caller = within(service.submit, Query(request).timeout_ms(limits)), caller_of(request)
+
+@dataclass
+class RetentionRoutes(ServiceRoutes):
+    """The handlers. `retention` returns None until this node has joined."""
+
+    audit: Audit
+    retention: Callable[[], Retention | None]
+    peers: PeerRequests | None
+    previewing: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @Operation(
+        "PUT /v1/retention",
+        "setRetention",
+        {200: _CHANGED},
+        errors=(*APPENDS, PreconditionFailed, UpgradeRequired, OutcomeUnknown),
+        parameters=_CHANGE_PARAMETERS,
+        body=PolicyList,
+        example=_POLICIES,
+    )
+    async def replace(self, request: web.Request) -> web.Response:
+        """Replace all retention policies.
+
+        It needs the role `delete` under each prefix whose policy is added, changed or removed.
+        """
+        return await self._change(request)
+
+    @Operation(
+        "POST /v1/retention/resume",
+        "resumeRetention",
+        {200: _CHANGED},
+        errors=(*APPENDS, PreconditionFailed, UpgradeRequired, OutcomeUnknown),
+        parameters=_CHANGE_PARAMETERS,
+    )
+    async def resume(self, request: web.Request) -> web.Response:
+        """Resume the retention policies that a restore has suspended.
+
+        It needs the role `delete` under the prefix of every policy.
+        """
+        return await self._change(request)
+
+    @Operation(
+        "GET /v1/retention",
+        "getRetention",
+        {200: Returns("The policies. `ETag` has their version.", StoredPolicyList, _POLICIES)},
+        errors=NEEDS_LEADER,
+        parameters=TIMEOUTS,
+    )
+    async def read(self, request: web.Request) -> web.Response:
+        """Read the retention policies."""
+        submit = within(self.service.submit, Query(request).timeout_ms(self.limits))
+        caller = caller_of(request)
         if not caller.user.has("ops"):
             authorize(caller.user, [])
         stored = await read_policies(submit)
         caller.check_again()
         return _respond(request, stored)
 
-    async def change(request: web.Request) -> web.Response:
-        query, caller = Query(request, "dry_run", "local"), caller_of(request)
-        is_dry, is_local = (not query.choice(name, "false", "true") for name in ("dry_run", "local"))
+    async def _change(self, request: web.Request) -> web.Response:
+        query, caller = Query(request), caller_of(request)
+        is_dry, is_local = query.flag("dry_run"), query.flag("local")
         if is_local and not is_dry:
             raise InvalidRequest("query parameter 'local' needs dry_run=true; nothing was changed")
-        submit = within(service.submit, query.timeout_ms(limits))
+        submit = within(self.service.submit, query.timeout_ms(self.limits))
         given = None
         if resumes := request.method == "POST":
             if (await read_bytes(request, SIGNED_BYTES_MAX)).strip() not in (b"", b"{}"):
@@ -159,31 +219,33 @@ def retention_routes(
             if is_dry:
                 prefixes = affected_prefixes(old, policies, resumes=resumes and old.suspended)
                 authorize(caller.user, prefixes)
-                return _respond(request, new, **await preview(request, new, prefixes, is_local=is_local))
+                return _respond(
+                    request, new, **await self._preview(request, new, prefixes, is_local=is_local)
+                )
             if new == old:
                 return _respond(request, old)
             chunks = policy_chunks(policies, new_event_id(), RESUMED if resumes else b"")
             append = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
             try:
-                await change_policies(submit, audit, caller.user, request.remote or "", append)
+                await change_policies(submit, self.audit, caller.user, request.remote or "", append)
             except WrongExpectedVersion:
                 continue
             return _respond(request, new._replace(version=old.version + 1))
 
-    async def preview(
-        request: web.Request, new: StoredPolicies, prefixes: list[str], *, is_local: bool
+    async def _preview(
+        self, request: web.Request, new: StoredPolicies, prefixes: list[str], *, is_local: bool
     ) -> dict[str, Any]:
         """The effects under these prefixes, which are all that the caller is authorized for."""
-        if (node := retention()) is None:
+        if (node := self.retention()) is None:
             raise NoOwner("this node has not joined the cluster yet")
-        if previewing.locked():
+        if self.previewing.locked():
             raise Overloaded("another dry run is in progress on this node; try again when it has ended")
         if refusal := node.refusal():
             raise refusal
         under = tuple(prefixes)
-        async with previewing:
+        async with self.previewing:
             found = await node.preview(new.policies, under)
-        is_partial = len(found) < partitions
+        is_partial = len(found) < self.partitions
         has_size = any(policy.size and policy.prefix.startswith(under) for policy in new.policies)
         more: dict[str, Any] = {}
         if is_local:
@@ -192,9 +254,9 @@ def retention_routes(
                 for partition, effects in sorted(found.items())
             ]
         elif is_partial:
-            failures = await add_peers(request, new, found)
-            if len(found) < partitions or (failures and has_size):
-                raise _incomplete(sorted(set(range(partitions)) - found.keys()), failures)
+            failures = await self._add_peers(request, new, found)
+            if len(found) < self.partitions or (failures and has_size):
+                raise _incomplete(sorted(set(range(self.partitions)) - found.keys()), failures)
         sums = {policy.prefix: Effect(policy.prefix) for policy in new.policies if policy.prefix in under}
         for effect in chain.from_iterable(found.values()):
             sums[effect.prefix] = sums.get(effect.prefix, Effect(effect.prefix)).plus(effect)
@@ -206,27 +268,21 @@ def retention_routes(
             **more,
         }
 
-    async def add_peers(
-        request: web.Request, new: StoredPolicies, found: dict[int, list[Effect]]
+    async def _add_peers(
+        self, request: web.Request, new: StoredPolicies, found: dict[int, list[Effect]]
     ) -> list[str]:
         """Merge the peers' previews into `found`, and return their failures."""
-        if peers is None:
+        if self.peers is None:
             return []
         body = encode_policies(new.policies) if request.method == "PUT" else b""
         target = f"{request.path}?dry_run=true&local=true"
-        responses, failures = await peers.ask(request.method, target, body, f'"{new.version}"')
+        responses, failures = await self.peers.ask(request.method, target, body, f'"{new.version}"')
         for response in responses:
             for part in msgspec.json.decode(response, type=_PeerPreview).by_partition:
                 every = [*found.get(part["partition"], ()), *(Effect(**one) for one in part["effects"])]
                 every.sort(key=lambda one: (one.events, one.held))
                 found[part["partition"]] = list({one.prefix: one for one in every}.values())
         return failures
-
-    return [
-        web.get("/v1/retention", get),
-        web.put("/v1/retention", change),
-        web.post("/v1/retention/resume", change),
-    ]
 
 
 def _incomplete(unexamined: list[int], failures: list[str]) -> Unavailable:

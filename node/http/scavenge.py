@@ -5,19 +5,20 @@ A request concerns only the node that receives it, and is never forwarded.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, Any, Protocol, TypedDict
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from allsource.node.http.auditing import audited
 from allsource.node.http.bodies import read_body
-from allsource.node.http.callers import caller_of
-from allsource.node.http.queries import Query
+from allsource.node.http.callers import audited, caller_of
+from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
 from allsource.node.http.responses import respond
 from allsource.node.http.shapes import CheckpointFacts
 from allsource.node.observe.audit import Audit
+from allsource.storage.model.errors import DiskFull, OutcomeUnknown, UpgradeRequired
 
 BODY_BYTES_MAX = 1 << 10
 
@@ -49,18 +50,47 @@ class Scavenging(Protocol):
     async def report(self) -> dict[str, Any]: ...
 
 
-def scavenge_routes(scavenging: Scavenging, audit: Audit) -> list[web.RouteDef]:
-    """The routes."""
+@dataclass
+class ScavengeRoutes:
+    """The handlers."""
 
-    async def start(request: web.Request) -> web.Response:
-        Query(request)
+    scavenging: Scavenging
+    audit: Audit
+
+    @Operation(
+        "POST /v1/scavenge",
+        "startScavenge",
+        {202: Returns("The scavenge has started.", ScavengeReport)},
+        errors=(*NEEDS_LEADER, DiskFull, OutcomeUnknown, UpgradeRequired),
+        body=StartScavenge,
+        example={},
+        requires_body=False,
+        role="admin",
+    )
+    async def start(self, request: web.Request) -> web.Response:
+        """Start removing all deleted data from this node's files.
+
+        The node first applies the retention policies to the partitions that it leads. `allsource scavenge`
+        sends this request to all nodes.
+        """
         if request.body_exists:
             (await read_body(request, BODY_BYTES_MAX)).decoded(StartScavenge)
         caller_of(request).check_again()
-        return respond(request, await audited(audit, request, "scavenge", scavenging.start()), 202)
+        return respond(
+            request, await audited(self.audit, request, "scavenge", self.scavenging.start()), 202
+        )
 
-    async def report(request: web.Request) -> web.Response:
-        Query(request)
-        return respond(request, await scavenging.report())
+    @Operation(
+        "GET /v1/scavenge",
+        "readScavenge",
+        {200: Returns("The report.", ScavengeReport)},
+        errors=NEEDS_LEADER,
+        role="admin",
+    )
+    async def report(self, request: web.Request) -> web.Response:
+        """Read the state of scavenging on this node.
 
-    return [web.post("/v1/scavenge", start), web.get("/v1/scavenge", report)]
+        A scavenge has ended when `finished` has reached the `requested` of its response. It is complete if
+        `problems` is empty.
+        """
+        return respond(request, await self.scavenging.report())

@@ -63,6 +63,8 @@ EXPECTED: Schema = {
     "anyOf": [{"type": "string", "enum": ["any", "no_stream", "exists"]}, COUNT],
     "default": "any",
 }
+FLAG: Schema = {"type": "boolean", "default": False}
+MOMENT: Schema = {"type": "string", "format": "date-time"}
 TOKEN: Schema = {"type": "string", "pattern": "^([0-9]{1,6}:[0-9]{1,19})?$"}
 TIMEOUT: Schema = {
     "type": "string",
@@ -73,6 +75,11 @@ BASE64: Schema = {
     "contentEncoding": "base64",
     "pattern": "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$",
 }
+
+
+def choice(*values: str) -> Schema:
+    """One of these strings, by default the first."""
+    return {"type": "string", "enum": list(values), "default": values[0]}
 
 
 def in_base64(key: str, encoding: str) -> Schema:

@@ -126,7 +126,7 @@ class InProcess:
             stack.enter_context(patch(f"allsource.{name}", value))
         # Only the main thread can handle signals.
         stack.enter_context(patch("allsource.cli.loop._until_signal", lambda main, received: main))
-        stack.enter_context(patch("allsource.node.http.app.document"))  # OpenAPI is half of a node's start
+        stack.enter_context(patch("allsource.node.http.about.document"))  # half of a node's start
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         sys.setswitchinterval(0.0005)
 

@@ -13,7 +13,7 @@ from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import ListStreams, StreamsPage
 from allsource.node.admission.users import User
 from allsource.node.http.groups.store import ServiceStore
-from allsource.node.http.streams import STREAMS_MAX
+from allsource.node.http.reads import STREAMS_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.groups import (
     NAME_BYTES_MAX,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from functools import partial
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -13,17 +13,18 @@ from aiohttp import web
 from msgspec import UNSET
 
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest
-from allsource.config.schema import Limits
-from allsource.node.admission.pipeline import Admission, Service, UserAdmission
+from allsource.node.admission.pipeline import UserAdmission
+from allsource.node.http import schemas
 from allsource.node.http.bodies import read_bytes, read_object
 from allsource.node.http.callers import caller_of
 from allsource.node.http.groups import shapes
 from allsource.node.http.groups.listing import list_groups
 from allsource.node.http.groups.parked import ParkedIndex
 from allsource.node.http.groups.store import ServiceStore
-from allsource.node.http.queries import Query, group_in
+from allsource.node.http.operations import APPENDS, NEEDS_LEADER, WITH_BODY, Operation, Parameter, Returns
+from allsource.node.http.queries import CONSISTENCY, ID, LIMIT, PREFIX, TIMEOUTS, Query, group_in
 from allsource.node.http.responses import respond
-from allsource.node.http.streams import DEFAULT_LIMIT
+from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model.errors import InvalidRequest, NotFound, OutcomeUnknown, Rejected
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.groups import group_exists, mark_of_group, stream_of_group
@@ -40,94 +41,184 @@ BODY_BYTES_MAX = 4 << 10
 PLACE = re.compile("([0-9]{1,6}):([0-9]{1,19})")
 """A partition and a position, after which a page of parked events starts."""
 
+_NAME = (
+    Parameter("name", "path", "The group's name, percent-encoded.", schemas.GROUP, "billing"),
+    ID._replace(schema=schemas.GROUP),
+)
+_AFTER = Parameter(
+    "after",
+    "query",
+    "Only events after this `PARTITION:POSITION`.",
+    {"type": "string", "pattern": f"^{PLACE.pattern}$"},
+)
+_READ = (CONSISTENCY[0], *TIMEOUTS)
+_CHANGE_ERRORS = (*APPENDS, *WITH_BODY, NotFound, OutcomeUnknown)
+_TO_READ = "If the cluster has a users file, this requires the role `ops`, or `consume` on the group."
+_TO_CHANGE = "If the cluster has a users file, this requires the role `consume` on the group."
 
-class Groups:
-    """The handlers. `partitions` is the cluster's number of partitions."""
 
-    def __init__(self, service: Service, limits: Limits, partitions: int, admission: Admission) -> None:
-        self._service = service
-        self._limits = limits
-        self._partitions = partitions
-        self._admission = admission
-        self._parked = ParkedIndex()
+@dataclass
+class GroupRoutes(ServiceRoutes):
+    """The handlers."""
 
-    def routes(self) -> list[web.RouteDef]:
-        """The routes."""
-        group = "/v1/groups/{name:[^/]+}"
-        return [
-            web.get("/v1/groups", self.list_groups),
-            web.get(group, self.show),
-            web.get(f"{group}/parked", self.parked),
-            web.post(f"{group}/pause", partial(self.set_paused, paused=True)),
-            web.post(f"{group}/resume", partial(self.set_paused, paused=False)),
-            web.post(f"{group}/replay", self.replay),
-            web.post(f"{group}/skip", self.skip),
-        ]
+    parked: ParkedIndex = field(default_factory=ParkedIndex)
 
+    @Operation(
+        "GET /v1/groups",
+        "listGroups",
+        {200: Returns("A page of groups.", shapes.GroupList)},
+        errors=NEEDS_LEADER,
+        parameters=(
+            PREFIX._replace(about="Only groups whose names have this prefix."),
+            PREFIX._replace(name="after", about="Only groups after this name, which need not exist."),
+            LIMIT._replace(about=f"The maximum number of groups, capped at {GROUPS_MAX}."),
+            *_READ,
+        ),
+    )
     async def list_groups(self, request: web.Request) -> web.Response:
-        """The groups that the caller may see, in the order of their names."""
-        query = Query(request, "prefix", "after", "limit", "consistency")
+        """List consumer groups with their status, members, lag and parked events.
+
+        A user without the role `ops` gets the groups on which it has the role `consume`.
+        """
+        query = Query(request)
         prefix, after = query.beginning("prefix"), query.beginning("after")
-        limit, store = min(query.number("limit", DEFAULT_LIMIT), GROUPS_MAX), self._store(request, query)
+        limit, store = query.limit(GROUPS_MAX), self._store(request)
         names = await list_groups(store, caller_of(request).user, prefix, after, limit + 1)
         groups = [
-            _summary(await _control(store, name).state(), await self._parked.counts(store, name))
+            _summary(await _control(store, name).state(), await self.parked.counts(store, name))
             for name in names[:limit]
         ]
         found: shapes.GroupList = {
             "next_after": names[limit - 1] if names[limit:] else None,
             "groups": groups,
         }
-        return _shown(request, found)
+        return _respond(request, found)
 
-    async def show(self, request: web.Request) -> web.Response:
-        """A group with its partitions and failures."""
-        store = self._store(request, Query(request, "id", "consistency"))
+    @Operation(
+        "GET /v1/groups/{name}",
+        "getGroup",
+        {200: Returns("The group.", shapes.GroupDetails)},
+        errors=(*NEEDS_LEADER, NotFound),
+        parameters=(*_NAME, *_READ),
+        note=_TO_READ,
+    )
+    async def describe(self, request: web.Request) -> web.Response:
+        """Read a consumer group's progress in each partition, and its failures."""
+        store = self._store(request)
         group = await _existing(store, group_in(request))
-        return _shown(request, _details(await group.state(), await self._parked.counts(store, group.name)))
+        return _respond(request, _details(await group.state(), await self.parked.counts(store, group.name)))
 
-    async def parked(self, request: web.Request) -> web.Response:
-        """A page of a group's parked events."""
-        query = Query(request, "id", "after", "limit", "consistency")
-        after, limit = (
-            _place(query.optional("after")),
-            min(query.number("limit", DEFAULT_LIMIT), PARKED_MAX),
-        )
-        store = self._store(request, query)
+    @Operation(
+        "GET /v1/groups/{name}/parked",
+        "listParkedEvents",
+        {200: Returns("A page of parked events.", shapes.ParkedList, {"next_after": None, "events": []})},
+        errors=(*NEEDS_LEADER, NotFound),
+        parameters=(
+            *_NAME,
+            _AFTER,
+            LIMIT._replace(about=f"The maximum number of events, capped at {PARKED_MAX}."),
+            *_READ,
+        ),
+        note=_TO_READ,
+    )
+    async def list_parked(self, request: web.Request) -> web.Response:
+        """List a consumer group's parked events (dead letters)."""
+        query = Query(request)
+        after, limit = _place(query.optional("after")), query.limit(PARKED_MAX)
+        store = self._store(request)
         group = await _existing(store, group_in(request))
-        events = await self._parked.page(store, group.name, after, limit + 1)
+        events = await self.parked.page(store, group.name, after, limit + 1)
         last = events[limit - 1] if events[limit:] else None
         found = {
             "next_after": last and f"{last.partition}:{last.position}",
             "events": [event._asdict() for event in events[:limit]],
         }
-        return _shown(request, found)
+        return _respond(request, found)
 
-    async def set_paused(self, request: web.Request, *, paused: bool) -> web.Response:
-        """Pause or resume a group."""
-        store, name = self._store(request, Query(request, "id")), group_in(request)
-        await _check_empty(request)
-        async with self._changing(request, store, name) as group:
-            await (group.pause() if paused else group.resume())
-        return respond(request, shapes.GroupPaused(group=name, paused=paused))
+    @Operation(
+        "POST /v1/groups/{name}/pause",
+        "pauseGroup",
+        {200: Returns("The group is paused.", shapes.GroupPaused, {"group": "billing", "paused": True})},
+        errors=_CHANGE_ERRORS,
+        parameters=(*_NAME, *TIMEOUTS),
+        note=_TO_CHANGE,
+    )
+    async def pause(self, request: web.Request) -> web.Response:
+        """Pause a consumer group.
 
+        The members finish their events in progress, and start no others.
+        """
+        return await self._set_paused(request, paused=True)
+
+    @Operation(
+        "POST /v1/groups/{name}/resume",
+        "resumeGroup",
+        {
+            200: Returns(
+                "The group is not paused.", shapes.GroupPaused, {"group": "billing", "paused": False}
+            )
+        },
+        errors=_CHANGE_ERRORS,
+        parameters=(*_NAME, *TIMEOUTS),
+        note=_TO_CHANGE,
+    )
+    async def resume(self, request: web.Request) -> web.Response:
+        """Resume a consumer group."""
+        return await self._set_paused(request, paused=False)
+
+    @Operation(
+        "POST /v1/groups/{name}/replay",
+        "replayParkedEvents",
+        {
+            200: Returns(
+                "The replay is requested.", shapes.ReplayRequested, {"group": "billing", "events": 0}
+            )
+        },
+        errors=_CHANGE_ERRORS,
+        parameters=(*_NAME, *TIMEOUTS),
+        body=shapes.Replay,
+        example={"stream": "order-1"},
+        note=_TO_CHANGE,
+    )
     async def replay(self, request: web.Request) -> web.Response:
-        """Have the group handle its parked events again."""
-        query, name = Query(request, "id"), group_in(request)
+        """Deliver a consumer group's parked events again.
+
+        Events that fail again stay parked.
+        """
+        name = group_in(request)
         stream = (await read_object(request, shapes.Replay, BODY_BYTES_MAX)).stream
         if stream is not UNSET:
             check_stream_id(stream)
-        async with self._changing(request, self._store(request, query), name) as group:
+        async with self._changing(request, self._store(request), name) as group:
             count = await group.replay("" if stream is UNSET else stream)
         return respond(request, shapes.ReplayRequested(group=name, events=count))
 
+    @Operation(
+        "POST /v1/groups/{name}/skip",
+        "skipEvents",
+        {
+            200: Returns(
+                "The group continues after the position.",
+                shapes.Skipped,
+                {"group": "billing", "partition": 15, "position": 1, "skipped": 1},
+            )
+        },
+        errors=_CHANGE_ERRORS,
+        parameters=(*_NAME, *TIMEOUTS),
+        body=shapes.Skip,
+        example={"partition": 15, "position": 1},
+        note=_TO_CHANGE,
+    )
     async def skip(self, request: web.Request) -> web.Response:
-        """Move the group past events of one partition."""
-        query, name = Query(request, "id"), group_in(request)
+        """Move a consumer group past events of a partition.
+
+        A group that is already past the position does not move.
+        """
+        name = group_in(request)
         body = await read_object(request, shapes.Skip, BODY_BYTES_MAX)
-        partition, position, store = body.partition, body.position, self._store(request, query)
-        if partition >= self._partitions:
-            raise InvalidRequest(f"partition {partition} is out of range: 0 to {self._partitions - 1}")
+        partition, position, store = body.partition, body.position, self._store(request)
+        if partition >= self.partitions:
+            raise InvalidRequest(f"partition {partition} is out of range: 0 to {self.partitions - 1}")
         async with self._changing(request, store, name) as group:
             skipped = max(0, position - (await store.read_mark(partition, mark_of_group(name))).position)
             await group.skip(partition, position)
@@ -135,14 +226,20 @@ class Groups:
             request, shapes.Skipped(group=name, partition=partition, position=position, skipped=skipped)
         )
 
-    def _store(self, request: web.Request, query: Query) -> ServiceStore:
+    async def _set_paused(self, request: web.Request, *, paused: bool) -> web.Response:
+        store, name = self._store(request), group_in(request)
+        await _check_empty(request)
+        async with self._changing(request, store, name) as group:
+            await (group.pause() if paused else group.resume())
+        return respond(request, shapes.GroupPaused(group=name, paused=paused))
+
+    def _store(self, request: web.Request) -> ServiceStore:
+        query = Query(request)
         admission = UserAdmission(
-            self._admission, self._service, caller_of(request).user, request.remote or ""
+            self.admission, self.service, caller_of(request).user, request.remote or ""
         )
-        local = not query.choice("consistency", "linearizable", "local")
-        return ServiceStore(
-            request, admission, self._partitions, query.timeout_ms(self._limits), local=local
-        )
+        local = query.is_local()
+        return ServiceStore(request, admission, self.partitions, query.timeout_ms(self.limits), local=local)
 
     @asynccontextmanager
     async def _changing(
@@ -151,7 +248,7 @@ class Groups:
         """The group, if the caller may change it. A change can take several writes, so a rejection after
         the first must not claim that nothing happened."""
         write = AppendRequest((AppendPart(stream_of_group(name), ANY, ()),))
-        self._admission.check(caller_of(request).user, write)
+        self.admission.check(caller_of(request).user, write)
         try:
             yield await _existing(store, name)
         except Rejected as error:
@@ -187,7 +284,7 @@ def _place(after: str | None) -> tuple[int, int]:
     raise InvalidRequest(f"query parameter 'after' must be PARTITION:POSITION, like 8:120, not {after!r}")
 
 
-def _shown(request: web.Request, body: Mapping[str, Any]) -> web.Response:
+def _respond(request: web.Request, body: Mapping[str, Any]) -> web.Response:
     caller_of(request).check_again()
     return respond(request, body)
 

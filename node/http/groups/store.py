@@ -30,7 +30,7 @@ from allsource.node.admission.authorization import refusal
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
-from allsource.node.http.streams import size_of
+from allsource.node.http.submission import size_of
 from allsource.storage.model.append import append_part
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Mark

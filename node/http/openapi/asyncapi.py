@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from allsource.config.version import VERSION
-from allsource.node.http.openapi.parameters import SELECTION, START
 from allsource.node.http.shapes import Error, StoredEvent
+from allsource.node.http.subscriptions.subscribe import SELECTION, START
 from allsource.node.http.subscriptions.transports import GRANT_MAX
 
 PATH = "/v1/asyncapi.json"

@@ -1,9 +1,14 @@
-"""Builds the OpenAPI document from the table, for one node's routes and limits."""
+"""Builds the OpenAPI document from the operations of one node, and with its limits.
+
+Each error status has one schema that lists its error codes, and each route lists the codes that it can
+return.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -13,37 +18,20 @@ from allsource.config.schema import Limits
 from allsource.config.version import VERSION
 from allsource.node.http import json_bodies
 from allsource.node.http.bodies import JSON, MSGPACK, body_bytes_max
-from allsource.node.http.callers import PROBES, ROLE_OF
+from allsource.node.http.callers import Unauthorized
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
+from allsource.node.http.errors import status_of_kind
 from allsource.node.http.groups.shapes import Skip
-from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS, SCAVENGE
-from allsource.node.http.openapi.backups import BACKUPS
-from allsource.node.http.openapi.deletions import DELETIONS
-from allsource.node.http.openapi.errors import common_error_responses, error_schemas, refusals
-from allsource.node.http.openapi.groups import GROUPS
-from allsource.node.http.openapi.operation import Answer, Operation, Parameter
-from allsource.node.http.openapi.operations import NODE, STREAMS
-from allsource.node.http.openapi.parameters import OWN_STREAM
-from allsource.node.http.openapi.retention import RETENTION
+from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
+from allsource.node.http.negotiation import NotAcceptable
+from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.schemas import OWN_NAME, Schema, in_base64
 from allsource.node.http.shapes import Error
 from allsource.storage.model.append import MARKS_MAX
+from allsource.storage.model.errors import AccessDenied, AllsourceError, InvalidRequest, Overloaded
 
 PATH = "/v1/openapi.json"
-
-OPERATIONS: Mapping[str, Operation] = {
-    **STREAMS,
-    **DELETIONS,
-    **RETENTION,
-    **GROUPS,
-    **MEMBERS,
-    **CHECKPOINTS,
-    **SCAVENGE,
-    **BACKUPS,
-    **NODE,
-}
-"""Every route, by `METHOD /path`."""
 
 _REF = "#/components/schemas/{name}"
 _SIGNED, _TOKEN = "nodesKey", "token"
@@ -55,21 +43,41 @@ _LINK = {
     }
 }
 
+_ALWAYS: Errors = (
+    InvalidRequest,
+    HostRefused,
+    CrossSite,
+    Unauthorized,
+    AccessDenied,
+    WrongCluster,
+    NotAcceptable,
+    Overloaded,
+)
+"""The errors that any request can get, besides `internal`."""
+_CODES_WITHOUT_CLASS = {
+    400: {"malformed_request": "The request is not valid HTTP/1.1, or its headers are too long."},
+    500: {"internal": "An internal error, which the node has logged. An append may have been committed."},
+}
+"""The error codes of the HTTP layer that have no exception class."""
+_RETRY_AFTER = {
+    "Retry-After": {
+        "description": "Seconds to wait before retrying the request.",
+        "schema": {"type": "integer", "minimum": 1},
+        "required": True,
+    }
+}
+
 
 def document(
-    routes: Iterable[str], limits: Limits, partitions: int, *, requires_auth: bool = False
+    operations: Sequence[Operation], limits: Limits, partitions: int, *, requires_auth: bool = False
 ) -> dict[str, Any]:
-    """The document for these routes (`METHOD /path`). Routes missing from the table are omitted.
-
-    `requires_auth` says that the cluster requires authentication.
-    """
-    told = {route: OPERATIONS[route] for route in routes if route in OPERATIONS}
-    schemas = _Schemas(told.values())
+    """The document. `requires_auth` says that the cluster requires authentication."""
+    schemas = _Schemas(operations)
     paths: dict[str, dict[str, Any]] = defaultdict(dict)
-    for route, operation in told.items():
-        method, _, path = route.partition(" ")
-        found = _operation(operation, schemas, partitions)
-        paths[path][method.lower()] = found | _access(route, operation, requires_auth=requires_auth)
+    for operation in operations:
+        method, _, path = operation.route.partition(" ")
+        access = _access(operation, requires_auth=requires_auth)
+        paths[path][method.lower()] = _operation(operation, schemas, partitions) | access
     return {
         "openapi": "3.1.0",
         "info": {
@@ -83,8 +91,11 @@ def document(
         "paths": dict(paths),
         "components": {
             "schemas": _in_force(schemas.components, limits, partitions)
-            | error_schemas((one.errors for one in told.values()), schemas.components[Error.__name__]),
-            "responses": common_error_responses(_PACKED),
+            | _error_schemas(operations, schemas.components[Error.__name__]),
+            "responses": {
+                _error_name(status): _error_response(status, codes)
+                for status, codes in _by_status(_ALWAYS).items()
+            },
             "securitySchemes": {
                 _SIGNED: {
                     "type": "apiKey",
@@ -116,7 +127,7 @@ def _about(limits: Limits, partitions: int) -> str:
 
 
 class _Schemas:
-    """The schemas of the types that a table names."""
+    """The schemas of the types that the operations name."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         types = dict.fromkeys((Error, *(one for operation in operations for one in _types(operation))))
@@ -132,7 +143,9 @@ class _Schemas:
 def _types(operation: Operation) -> Iterator[Any]:
     if operation.body is not None:
         yield operation.body
-    yield from (answer.shape for answer in operation.answers.values() if not isinstance(answer.shape, str))
+    yield from (
+        answer.shape for answer in operation.responses.values() if not isinstance(answer.shape, str)
+    )
 
 
 def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[str, Any]:
@@ -161,29 +174,29 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
 
 def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict[str, Any]:
     found: dict[str, Any] = {"operationId": operation.name, "summary": operation.summary}
-    if operation.about:
-        found["description"] = operation.about
+    if operation.description:
+        found["description"] = operation.description
     if operation.parameters:
         found["parameters"] = [_parameter(one, partitions) for one in operation.parameters]
     if operation.body is not None:
         content = _content(schemas.of(operation.body), operation.example)
         if operation.takes_cloud_events:
-            content |= _cloud_events(names_stream=OWN_STREAM not in operation.parameters)
+            content |= _cloud_events(names_stream="{stream}" not in operation.route)
         found["requestBody"] = {"required": operation.requires_body, "content": content}
-    answers = refusals(operation.errors, _PACKED)
-    answers |= {str(status): _answer(one, schemas) for status, one in operation.answers.items()}
+    answers = _error_responses(operation)
+    answers |= {str(status): _answer(one, schemas) for status, one in operation.responses.items()}
     found["responses"] = dict(sorted(answers.items()))
     return found
 
 
-def _access(route: str, operation: Operation, *, requires_auth: bool) -> dict[str, Any]:
+def _access(operation: Operation, *, requires_auth: bool) -> dict[str, Any]:
     """The security requirement of a route."""
     found: dict[str, Any] = {}
     if operation.is_signed or requires_auth:
-        schemes = [_SIGNED] * operation.is_signed + [_TOKEN] * (requires_auth and route not in PROBES)
+        schemes = [_SIGNED] * operation.is_signed + [_TOKEN] * (requires_auth and not operation.is_public)
         found["security"] = [{scheme: []} for scheme in schemes]
-    if role := ROLE_OF.get(route):
-        about = f"{operation.about}\n\n" if operation.about else ""
+    if role := operation.role:
+        about = f"{operation.description}\n\n" if operation.description else ""
         found["description"] = f"{about}If the cluster has a users file, this requires the role `{role}`."
     return found
 
@@ -200,7 +213,7 @@ def _parameter(one: Parameter, partitions: int) -> dict[str, Any]:
     return found
 
 
-def _answer(answer: Answer, schemas: _Schemas) -> dict[str, Any]:
+def _answer(answer: Returns, schemas: _Schemas) -> dict[str, Any]:
     if isinstance(answer.shape, str):
         return {"description": answer.about, "content": {answer.shape: {"schema": {"type": "string"}}}}
     content = _content(schemas.of(answer.shape), answer.example)
@@ -228,3 +241,60 @@ def _content(schema: Schema, example: Any) -> dict[str, Any]:
         JSON: in_json,
         MSGPACK: {"schema": _PACKED},
     }
+
+
+# -- errors
+
+
+def _errors(operation: Operation) -> Errors:
+    """All errors that a route can return."""
+    of_body = WITH_BODY if operation.body is not None else ()
+    return (*_ALWAYS, *operation.errors, *of_body, *[NotSigned] * operation.is_signed)
+
+
+def _error_responses(operation: Operation) -> dict[str, Any]:
+    common = _by_status(_ALWAYS)
+    return {
+        str(status): {"$ref": f"#/components/responses/{_error_name(status)}"}
+        if codes == common.get(status)
+        else _error_response(status, codes)
+        for status, codes in _by_status(_errors(operation)).items()
+    }
+
+
+def _error_schemas(operations: Iterable[Operation], error: Schema) -> dict[str, Schema]:
+    """The schema for each error status of these operations. `error` is the generic error schema."""
+    schemas = {}
+    for status, codes in _by_status(chain.from_iterable(map(_errors, operations))).items():
+        code = {**error["properties"]["error"], "enum": sorted(codes)}
+        name = _error_name(status)
+        schemas[name] = {**error, "title": name, "properties": {**error["properties"], "error": code}}
+    return schemas
+
+
+def _error_name(status: int) -> str:
+    return f"Error{status}"
+
+
+def _by_status(errors: Iterable[type[AllsourceError]]) -> dict[int, dict[str, str]]:
+    """By status, the codes and what they mean."""
+    found: dict[int, dict[str, str]] = defaultdict(dict)
+    for error in errors:
+        found[status_of_kind(error)][error.code] = _first_sentence(error)
+    for status, codes in _CODES_WITHOUT_CLASS.items():
+        found[status].update(codes)
+    return found
+
+
+def _first_sentence(error: type[Exception]) -> str:
+    """The first paragraph of the class docstring."""
+    return " ".join((error.__doc__ or "").split("\n\n")[0].split())
+
+
+def _error_response(status: int, codes: Mapping[str, str]) -> dict[str, Any]:
+    schema = {"$ref": f"#/components/schemas/{_error_name(status)}"}
+    found = {
+        "description": "\n".join(f"- `{code}`: {text}" for code, text in codes.items()),
+        "content": {JSON: {"schema": schema}, MSGPACK: {"schema": _PACKED}},
+    }
+    return {**found, "headers": _RETRY_AFTER} if status == 503 else found

@@ -27,7 +27,7 @@ from allsource.cluster.protocol.subscriptions import (
 from allsource.node.admission.pipeline import Service as Submitter
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
-from allsource.node.http.streams import size_of
+from allsource.node.http.submission import size_of
 from allsource.node.requests.context import Source
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown

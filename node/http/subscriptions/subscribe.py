@@ -11,13 +11,16 @@ from aiohttp import web
 from allsource.cluster.protocol.subscriptions import read_of
 from allsource.node.admission.pipeline import Admission, UserAdmission
 from allsource.node.admission.users import Users
+from allsource.node.http import schemas
 from allsource.node.http.callers import Caller, Callers, caller_of
 from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import error_body
-from allsource.node.http.queries import Query
-from allsource.node.http.streams import EVENT_ENVELOPE_BYTES
+from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
+from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIX, TYPES, Query
+from allsource.node.http.submission import EVENT_ENVELOPE_BYTES
 from allsource.node.http.subscriptions.feed import Service, ServiceFeed
 from allsource.node.http.subscriptions.transports import (
+    EVENT_STREAM,
     GRANT_MAX,
     EventStream,
     SubscriptionTransport,
@@ -35,6 +38,44 @@ HEARTBEAT_S = 15.0
 """How often an idle subscription sends its cursor, because proxies close silent connections."""
 UNWANTED_S = 2.0
 """How long events stay buffered for a client without credit. Afterwards they are read again on demand."""
+
+SELECTION = (
+    Parameter("stream", "query", "Only events of this stream.", schemas.NAME),
+    Parameter("tag", "query", "Only events of the streams with this `{tag}`.", schemas.TAG),
+    PARTITION._replace(place="query", about="Only events of this partition.", example=None),
+    PREFIX,
+    TYPES,
+    NOT_TYPES,
+)
+"""At most one of the first four may be given."""
+START = (
+    Parameter(
+        "from",
+        "query",
+        "Where to start.",
+        {"anyOf": [{"type": "string", "enum": ["start", "end"]}, schemas.MOMENT], "default": "start"},
+    ),
+    Parameter("after", "query", "Start after this cursor.", {"type": "string"}),
+    Parameter("Last-Event-ID", "header", "Like `after`, and takes precedence over it.", {"type": "string"}),
+    Parameter(
+        "grant",
+        "query",
+        "For a WebSocket: how many events may be sent before the client grants more. Unlimited by default.",
+        {"type": "integer", "minimum": 1, "maximum": GRANT_MAX},
+    ),
+    Parameter(
+        "on_deleted",
+        "query",
+        "At deleted events: `skip` sends a `deleted` message, and `raise` ends the subscription.",
+        schemas.choice("skip", "raise"),
+    ),
+    Parameter(
+        "notices",
+        "query",
+        "Also send each truncation, deletion and erasure as an event. Not with `stream` or `tag`.",
+        schemas.FLAG,
+    ),
+)
 
 
 class Subscriptions:
@@ -54,26 +95,27 @@ class Subscriptions:
             callers.users.on_change.append(self._end_revoked)
         self._open: dict[asyncio.Task[None], Caller] = {}
 
-    def routes(self) -> list[web.RouteDef]:
-        """The routes."""
-        # No HEAD: events would follow the headers and be mistaken for the next response.
-        return [web.get("/v1/subscribe", self.subscribe, allow_head=False)]
-
+    @Operation(
+        "GET /v1/subscribe",
+        "subscribe",
+        {
+            200: Returns(
+                "Server-Sent Events: `event` (its data is an event as in a page), `deleted` with a "
+                "count, `caught-up`, and `end` with an error. Each `id` is a cursor.",
+                EVENT_STREAM,
+            )
+        },
+        errors=NEEDS_LEADER,
+        parameters=(*SELECTION, *START),
+        allows_head=False,  # events would follow the headers and be mistaken for the next response
+    )
     async def subscribe(self, request: web.Request) -> web.StreamResponse:
-        """Stream events until either side closes."""
-        query = Query(
-            request,
-            "stream",
-            "tag",
-            "partition",
-            "prefix",
-            "from",
-            "after",
-            "grant",
-            "on_deleted",
-            "notices",
-            repeated=["type", "not_type"],
-        )
+        """Subscribe to events as they are committed.
+
+        Subscribes to one stream, one tag, one partition or a stream prefix. Without any of these, it
+        subscribes to all events.
+        """
+        query = Query(request)
         context, caller = connection_context_of(request), caller_of(request)
         selection = _selection_in(query)
         first, *_ = selection.tracks(self._partitions)
@@ -240,7 +282,7 @@ def _selection_in(query: Query) -> Selection:
         query.optional("prefix"),
         query.types("type"),
         query.types("not_type"),
-        notices=not query.choice("notices", "false", "true"),
+        notices=query.flag("notices"),
     )
 
 

@@ -25,7 +25,7 @@ from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User, Users
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.app import make_app
-from allsource.node.http.callers import PROBES, ROLE_OF, Callers
+from allsource.node.http.callers import Callers
 from allsource.node.native.handler import NativeHandler
 from allsource.node.observe.audit import Audit
 from allsource.node.participation import Participation
@@ -36,6 +36,14 @@ from tests.support.http_app import StubBackups, StubCheckpoints, StubScavenging
 from tests.support.tokens import CLIENT_KEY, KEY, bearer, watcher
 from tests.toy_service import ToyService
 from tests.waiting import until
+
+PROBES = {"GET /health/live", "GET /health/ready"}
+OF_OPERATORS = (
+    *(f"/v1/cluster/{change}" for change in ("apply", "remove", "replace", "join")),
+    *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics"),
+)
+"""The prefixes of the paths that require the role `admin` or `ops`."""
+
 
 # -- the matrix is complete
 
@@ -54,7 +62,6 @@ def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
         if route.method != "HEAD" and route.resource is not None
     }
     assert {row.route for row in ROUTES} == routes - PROBES
-    assert ROLE_OF.keys() == routes - PROBES
     assert routes >= PROBES
 
 
@@ -195,7 +202,7 @@ async def test_a_route_requires_authentication(http: TestClient[Any, Any], row: 
 async def test_the_client_secret_allows_the_routes_that_applications_need(
     http: TestClient[Any, Any], row: Route
 ) -> None:
-    may = ROLE_OF[row.route] is None
+    may = not row.route.partition(" ")[2].startswith(OF_OPERATORS)
     assert (await status(http, row, bearer(CLIENT_KEY)) != 403) == may
 
 

@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 import allsource.node.daemon  # loads every error that a node can raise
 from allsource.cluster.protocol.requests import TYPES_MAX
 from allsource.node.http.errors import status_of
-from allsource.node.http.streams import DEFAULT_LIMIT
+from allsource.node.http.queries import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
 from tests.examples import http_reference, page
 from tests.support.http_app import http_app

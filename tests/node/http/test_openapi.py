@@ -18,10 +18,11 @@ from openapi_spec_validator import validate
 
 from allsource.config.schema import Limits
 from allsource.node.http.app import make_app
-from allsource.node.http.openapi.document import OPERATIONS, document
-from allsource.node.http.openapi.operation import Operation
+from allsource.node.http.openapi.document import document
+from allsource.node.http.operations import Operation
 from allsource.node.http.queries import milliseconds
 from allsource.node.http.schemas import TIMEOUT
+from allsource.node.http.shapes import Removed
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.groups import CREATED
 from tests.support.http_app import closed, http_app
@@ -30,19 +31,28 @@ from tests.toy_service import ToyService
 
 VARIES = {"created_at", "path", "size_bytes", "taken", "timestamp", "token", "updated_at"}
 """Response keys whose values differ from run to run."""
+OPERATIONS: dict[str, Operation] = {
+    route.handler.operation.route: route.handler.operation for route in http_app().router.routes()
+}
 
 
 def described(limits: Limits | None = None, partitions: int = 32) -> dict[str, Any]:
-    return document(OPERATIONS, limits or Limits(), partitions)
+    return document(list(OPERATIONS.values()), limits or Limits(), partitions)
 
 
-def test_every_route_is_in_the_table_and_no_other() -> None:
+def test_the_document_has_every_route_and_no_other() -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
         for route in http_app().router.routes()
         if route.method != "HEAD" and route.resource.canonical != "/v1/"
     }
-    assert OPERATIONS.keys() == routes
+    paths = described()["paths"]
+    assert {f"{method.upper()} {path}" for path in paths for method in paths[path]} == routes
+
+
+def test_every_operation_has_a_summary_and_a_name_of_its_own() -> None:
+    assert all(operation.summary for operation in OPERATIONS.values())
+    assert len({operation.name for operation in OPERATIONS.values()}) == len(OPERATIONS)
 
 
 def test_the_document_is_valid() -> None:
@@ -96,7 +106,7 @@ async def test_every_query_parameter_of_a_route_is_described(route: str) -> None
     """The error for an unknown parameter lists the known ones."""
     operation = OPERATIONS[route]
     async with TestClient(TestServer(http_app())) as http:
-        url = url_of(route, operation._replace(about="")).partition("?")[0]
+        url = url_of(route, operation).partition("?")[0]
         answer = await http.request(route.partition(" ")[0], url, params={"nonsense": "1"})
         message = (await answer.json())["message"]
     assert answer.status == 400, message
@@ -158,13 +168,20 @@ def same(shown: Any, answered: Any) -> bool:
     return bool(shown == answered)
 
 
+def removes_events(operation: Operation) -> bool:
+    return any(response.shape is Removed for response in operation.responses.values())
+
+
 async def test_the_examples_match_real_responses(node: str) -> None:
-    """The examples run in the order of the table, because later ones read what earlier ones append."""
+    """The examples run in the order of the routes, because later ones read what earlier ones append.
+    Removals run last."""
     compared = 0
     async with aiohttp.ClientSession(node) as http:
         told = await (await http.get("/v1/openapi.json")).json()
-        for route, operation in OPERATIONS.items():
-            if operation.is_signed or any(isinstance(one.shape, str) for one in operation.answers.values()):
+        for route, operation in sorted(OPERATIONS.items(), key=lambda item: removes_events(item[1])):
+            if operation.is_signed or any(
+                isinstance(one.shape, str) for one in operation.responses.values()
+            ):
                 continue
             method, _, path = route.partition(" ")
             if path == "/v1/groups":  # as the group's first member would
@@ -174,11 +191,11 @@ async def test_the_examples_match_real_responses(node: str) -> None:
                 ).status == 201
             answer = await http.request(method, url_of(route, operation), json=operation.example)
             status, body = answer.status, await answer.json()
-            assert status in operation.answers, (route, body)
+            assert status in operation.responses, (route, body)
             content = told["paths"][path][method.lower()]["responses"][str(status)]["content"]
             schema = content["application/json"]["schema"]
             jsonschema.validate(body, closed({**schema, "components": told["components"]}))
-            if shown := operation.answers[status].example:
+            if shown := operation.responses[status].example:
                 compared += 1
                 assert same(shown, body), (route, json.dumps(body))
     assert compared > 10

@@ -1,0 +1,149 @@
+"""Declares a route on its handler. The router, the checks of roles and query parameters, and the OpenAPI
+document all derive from that one declaration.
+
+A handler is a method with an `Operation` as its decorator. The first paragraph of its docstring is the
+operation's summary, and the rest is its description. The request schema comes from the type that decodes
+the body, and the response schema from the type that the handler returns. Errors are listed by class.
+
+`tests/node/http/test_openapi.py` sends the examples to a new node in the order of the routes, so a later
+example reads what an earlier one has appended.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Literal, NamedTuple, TypeVar
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from allsource.node.admission.grants import Role
+from allsource.node.http.bodies import UnsupportedBody
+from allsource.node.http.schemas import Schema
+from allsource.storage.model.errors import (
+    AllsourceError,
+    DiskFull,
+    NoMajority,
+    NoOwner,
+    QueueFull,
+    ShuttingDown,
+    TooLarge,
+    Unavailable,
+)
+
+Errors = tuple[type[AllsourceError], ...]
+_H = TypeVar("_H", bound=Callable[..., object])
+
+WITH_BODY: Errors = (TooLarge, UnsupportedBody)
+"""The errors of a request that has a body."""
+NEEDS_LEADER: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
+"""The errors of a request that needs a partition's leader."""
+APPENDS: Errors = (*NEEDS_LEADER, QueueFull, DiskFull)
+
+
+class Parameter(NamedTuple):
+    """A part of the URL, or a header."""
+
+    name: str
+    place: Literal["path", "query", "header"]
+    about: str
+    schema: Schema
+    example: Any = None
+    """None: none is shown."""
+
+
+_NO_TIMEOUT = Parameter("timeout", "query", "Accepted and ignored.", {"type": "string"})
+
+
+class Returns(NamedTuple):
+    """A response that the handler returns. It raises the others as errors."""
+
+    about: str
+    shape: Any
+    """The type of its body (`shapes`), or its media type if that is text."""
+    example: Any = None
+    is_page: bool = False
+    """Whether its events are available as CloudEvents."""
+
+
+@dataclass(frozen=True)
+class Operation:
+    """One route. As a decorator, it makes a method that route's handler."""
+
+    route: str
+    """`METHOD /path`."""
+    name: str
+    """The `operationId`, which code generators use as a function name."""
+    responses: Mapping[int, Returns]
+    errors: Errors = ()
+    """Besides those that any request can get, and those that `body` and `is_signed` imply."""
+    parameters: tuple[Parameter, ...] = ()
+    """A route under `/v1` rejects any other query parameter but `timeout`."""
+    body: Any = None
+    """The type that decodes the request body."""
+    example: Any = None
+    """An example body. With the example `parameters`, it yields the example response."""
+    note: str = ""
+    """Ends the description. It is for a sentence that several routes share."""
+    role: Role | None = None
+    """The required role. None: any user may call the route, subject to the grants for the request."""
+    is_public: bool = False
+    """Whether the route needs no authentication."""
+    takes_cloud_events: bool = False
+    """Whether the body may also be CloudEvents."""
+    is_signed: bool = False
+    """Whether the request must be signed with the cluster secret."""
+    requires_body: bool = True
+    """False if the `body` may be left out."""
+    allows_head: bool = True
+    """Whether a `GET` route also serves `HEAD`."""
+    summary: str = ""
+    description: str = ""
+
+    def __call__(self, handler: _H) -> _H:
+        """Attach this operation to the handler, completed with the texts of its docstring."""
+        summary, _, description = (handler.__doc__ or "").partition("\n\n")
+        ignores_timeout = self.is_versioned and "timeout" not in self.query_parameters
+        vars(handler)["operation"] = replace(
+            self,
+            summary=" ".join(summary.split()).removesuffix("."),
+            description=" ".join([*description.split(), *self.note.split()]),
+            parameters=(*self.parameters, _NO_TIMEOUT) if ignores_timeout else self.parameters,
+        )
+        return handler
+
+    @property
+    def is_versioned(self) -> bool:
+        """Whether the route is under `/v1`. The others are for tools, which may add parameters."""
+        return " /v1" in self.route
+
+    @cached_property
+    def query_parameters(self) -> Mapping[str, Parameter]:
+        """The query parameters by name."""
+        return {parameter.name: parameter for parameter in self.parameters if parameter.place == "query"}
+
+
+def handlers_of(routes: object) -> dict[Handler, Operation]:
+    """An object's handlers with their operations, in the order of their definition."""
+    methods = vars(type(routes)).items()
+    return {
+        getattr(routes, name): method.operation for name, method in methods if hasattr(method, "operation")
+    }
+
+
+def route_of(handler: Handler, operation: Operation) -> web.RouteDef:
+    """The route for aiohttp, whose default pattern for a path parameter would exclude a `{tag}`."""
+    method, _, path = operation.route.partition(" ")
+    pattern = re.sub(r"\{(\w+)\}", r"{\1:[^/]+}", path)
+    if method == "GET":
+        return web.get(pattern, handler, allow_head=operation.allows_head)
+    return web.route(method, pattern, handler)
+
+
+def operation_of(request: web.Request) -> Operation | None:
+    """The operation that a request calls; None if no route matched."""
+    operation: Operation | None = getattr(request.match_info.handler, "operation", None)
+    return operation

@@ -1,0 +1,319 @@
+"""The routes that read streams, partitions, tags, marks and the cluster's status."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from aiohttp import web
+
+from allsource.cluster.protocol.listing import MergedStreams
+from allsource.cluster.protocol.requests import (
+    ClusterView,
+    DescribeCluster,
+    ListStreams,
+    MarkState,
+    PartitionPage,
+    ReadMark,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+    StreamPage,
+    StreamsPage,
+    TagPage,
+    until_of,
+)
+from allsource.node.http import responses, schemas, shapes
+from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
+from allsource.node.http.queries import (
+    CONSISTENCY,
+    ID,
+    LIMIT,
+    NOT_TYPES,
+    PARTITION,
+    PREFIX,
+    STREAM,
+    TIMEOUTS,
+    TYPES,
+    Query,
+    mark_in,
+    partition_in,
+    stream_of,
+    tag_in,
+)
+from allsource.node.http.responses import respond
+from allsource.node.http.submission import ServiceRoutes, effort_of
+from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted
+from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
+
+STREAMS_MAX = 1000
+"""The most streams in one page of a list."""
+
+_P = TypeVar("_P", StreamPage, PartitionPage, TagPage)
+
+_TAG_NAME = Parameter("tag", "path", "The `{tag}` in the streams' ids, without braces.", schemas.TAG, "ada")
+_MARK = Parameter("name", "path", "The mark's name, percent-encoded.", schemas.NAME, "payments")
+_DIRECTION = Parameter(
+    "direction", "query", "The order of the page.", schemas.choice("forward", "backward")
+)
+_TIMES = (
+    Parameter("since", "query", "No events before this time.", schemas.MOMENT),
+    Parameter("until", "query", "No events after this time.", schemas.MOMENT),
+)
+_AS_OF = Parameter("as_of", "query", "Read the stream as it was at this time.", schemas.MOMENT)
+_LISTED = (
+    PREFIX._replace(about="Only streams whose ids have this prefix.", example="order-"),
+    PREFIX._replace(name="after", about="Only streams after this id, which need not exist."),
+    LIMIT._replace(about=f"The maximum number of streams, capped at {STREAMS_MAX}."),
+)
+_FILTERED = (*CONSISTENCY, TYPES, NOT_TYPES, *TIMEOUTS)
+_ERRORS = (*NEEDS_LEADER, HistoryChanged)
+_STREAM_ERRORS = (*NEEDS_LEADER, NotFound, StreamDeleted, HistoryChanged)
+
+_TIME = "2026-11-24T14:11:40.271023Z"
+_PLACED: dict[str, Any] = {
+    "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+    "stream": "order-1",
+    "version": 1,
+    "partition": 15,
+    "position": 1,
+    "type": "OrderPlaced",
+    "timestamp": _TIME,
+    "data": {"total": 42},
+    "metadata": None,
+}
+_NOTED: dict[str, Any] = {
+    "id": "5b1f0a2b-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+    "stream": "{ada}-journal",
+    "version": 1,
+    "partition": 8,
+    "position": 2,
+    "tag": "ada",
+    "tag_number": 2,
+    "type": "Noted",
+    "timestamp": _TIME,
+    "data": "paid 42",
+    "metadata": None,
+}
+_STREAM = {"stream": "order-1", "partition": 15, "first_version": 1, "current_version": 1}
+_STREAM_INFO = {**_STREAM, "created_at": _TIME, "updated_at": _TIME}
+
+
+def _from(what: str) -> Parameter:
+    """The parameter that says where a page begins."""
+    default = "the first event (the newest, if reading backward)"
+    return Parameter(
+        "from",
+        "query",
+        f"The first {what} of the page. By default the page starts at {default}.",
+        schemas.NUMBER,
+    )
+
+
+class Reads(ServiceRoutes):
+    """The handlers."""
+
+    @Operation(
+        "GET /v1/streams/{stream}/events",
+        "readStream",
+        {
+            200: Returns(
+                "The page.",
+                shapes.StreamPage,
+                {**_STREAM, "next_from": None, "events": [_PLACED]},
+                is_page=True,
+            )
+        },
+        errors=_STREAM_ERRORS,
+        parameters=(STREAM, ID, _from("version"), LIMIT, _DIRECTION, _AS_OF, *_FILTERED),
+    )
+    async def read_stream(self, request: web.Request) -> web.Response:
+        """Read a page of a stream.
+
+        To follow a growing stream, read again from the last version that you saw plus one.
+        """
+        query = Query(request)
+        stream = stream_of(request)
+        asked = ReadStream(
+            stream,
+            from_version=query.number("from", 0),
+            limit=query.limit(self.limits.read_events_max),
+            forward=query.choice("direction", "forward", "backward"),
+            types=query.types("type"),
+            not_types=query.types("not_type"),
+            until_us=until_of(query.moment("as_of")),
+            local=query.is_local(),
+            token=query.token(partition_of(stream, self.partitions)),
+        )
+        page = await self.call(request, asked, StreamPage)
+        return await _page_response(request, page, partial(responses.stream_page, asked=asked))
+
+    @Operation(
+        "GET /v1/streams/{stream}",
+        "describeStream",
+        {200: Returns("The stream's metadata.", shapes.StreamFacts, _STREAM_INFO)},
+        errors=_STREAM_ERRORS,
+        parameters=(STREAM, ID, *CONSISTENCY, *TIMEOUTS),
+    )
+    async def describe_stream(self, request: web.Request) -> web.Response:
+        """Read a stream's metadata without its events."""
+        query, stream = Query(request), stream_of(request)
+        partition = partition_of(stream, self.partitions)
+        asked = ReadStream(stream, limit=0, local=query.is_local(), token=query.token(partition))
+        return respond(request, responses.stream_info(await self.call(request, asked, StreamPage)))
+
+    @Operation(
+        "GET /v1/streams",
+        "listStreams",
+        {200: Returns("The list.", shapes.StreamList, {"next_after": None, "streams": [_STREAM_INFO]})},
+        errors=NEEDS_LEADER,
+        parameters=(*_LISTED, CONSISTENCY[0], *TIMEOUTS),
+    )
+    async def list_streams(self, request: web.Request) -> web.Response:
+        """List the streams of all partitions, ordered by id."""
+        query = Query(request)
+        first = ListStreams(
+            0,
+            prefix=query.beginning("prefix"),
+            after=query.beginning("after"),
+            limit=query.limit(STREAMS_MAX),
+            local=query.is_local(),
+        )
+        merged = MergedStreams(first, partitions_of(first.prefix, self.partitions))
+        clock = asyncio.get_running_loop().time
+        ends = clock() + query.timeout_ms(self.limits) / 1000
+        while questions := merged.questions():
+            left_ms = max(1, int(1000 * (ends - clock())))
+            asked = (self.call(request, one, StreamsPage, left_ms) for one in questions)
+            merged.answered(await asyncio.gather(*asked))
+        return respond(request, responses.stream_list(merged.streams, first.limit))
+
+    @Operation(
+        "GET /v1/partitions/{partition}/events",
+        "readPartition",
+        {
+            200: Returns(
+                "The page.",
+                shapes.PartitionPage,
+                {"partition": 8, "last_position": 2, "next_from": 3, "events": [_NOTED]},
+                is_page=True,
+            )
+        },
+        errors=_ERRORS,
+        parameters=(
+            PARTITION,
+            _from("position")._replace(example=2),
+            LIMIT,
+            _DIRECTION,
+            PREFIX,
+            *_TIMES,
+            *_FILTERED,
+        ),
+    )
+    async def read_partition(self, request: web.Request) -> web.Response:
+        """Read a page of a partition's committed events, by position.
+
+        At the end, `next_from` is `last_position` + 1: read from there to get later events. A page filtered
+        by `prefix`, `type` or time may have fewer events than `limit`, or none, and still have a next page.
+        """
+        query = Query(request)
+        partition = partition_in(request, self.partitions)
+        asked = ReadPartition(
+            partition,
+            from_position=query.number("from", 0),
+            limit=query.limit(self.limits.read_events_max),
+            forward=query.choice("direction", "forward", "backward"),
+            prefix=query.beginning("prefix"),
+            types=query.types("type"),
+            not_types=query.types("not_type"),
+            since_us=max(0, query.moment("since") or 0),
+            until_us=until_of(query.moment("until")),
+            local=query.is_local(),
+            token=query.token(partition),
+        )
+        page = await self.call(request, asked, PartitionPage)
+        return await _page_response(request, page, partial(responses.partition_page, asked=asked))
+
+    @Operation(
+        "GET /v1/partitions/{partition}/marks/{name}",
+        "readMark",
+        {
+            200: Returns(
+                "The mark's position and generation.",
+                shapes.MarkFacts,
+                {"partition": 8, "name": "payments", "position": 17, "generation": 1, "token": "8:4"},
+            )
+        },
+        errors=_ERRORS,
+        parameters=(PARTITION, _MARK, ID, *CONSISTENCY, *TIMEOUTS),
+    )
+    async def read_mark(self, request: web.Request) -> web.Response:
+        """Read a mark."""
+        query = Query(request)
+        partition = partition_in(request, self.partitions)
+        asked = ReadMark(partition, mark_in(request), local=query.is_local(), token=query.token(partition))
+        return respond(request, responses.mark(await self.call(request, asked, MarkState)))
+
+    @Operation(
+        "GET /v1/tags/{tag}/events",
+        "readTag",
+        {
+            200: Returns(
+                "The page. With `type` it may have fewer events than `limit`, or none, and still have a "
+                "next page.",
+                shapes.TagPage,
+                {"tag": "ada", "partition": 8, "last_number": 2, "next_from": None, "events": [_NOTED]},
+                is_page=True,
+            )
+        },
+        errors=_ERRORS,
+        parameters=(
+            _TAG_NAME,
+            ID._replace(schema=_TAG_NAME.schema),
+            _from("number"),
+            LIMIT,
+            _DIRECTION,
+            *CONSISTENCY,
+            TYPES._replace(example=["Noted"]),
+            NOT_TYPES,
+            *TIMEOUTS,
+        ),
+    )
+    async def read_tag(self, request: web.Request) -> web.Response:
+        """Read a page of the events of all streams with a `{tag}`, by tag number."""
+        query = Query(request)
+        tag = tag_in(request)
+        asked = ReadTag(
+            tag,
+            from_number=query.number("from", 0),
+            limit=query.limit(self.limits.read_events_max),
+            forward=query.choice("direction", "forward", "backward"),
+            types=query.types("type"),
+            not_types=query.types("not_type"),
+            local=query.is_local(),
+            token=query.token(partition_of_tag(tag, self.partitions)),
+        )
+        page = await self.call(request, asked, TagPage)
+        return await _page_response(request, page, partial(responses.tag_page, asked=asked))
+
+    @Operation(
+        "GET /v1/cluster",
+        "describeCluster",
+        {200: Returns("The status. A node that has not joined yet also responds.", shapes.ClusterView)},
+        errors=NEEDS_LEADER,
+        parameters=TIMEOUTS,
+    )
+    async def describe_cluster(self, request: web.Request) -> web.Response:
+        """Read the status of nodes and partitions, as this node sees it."""
+        view = await self.call(request, DescribeCluster(), ClusterView)
+        return respond(request, view.value)
+
+
+async def _page_response(request: web.Request, page: _P, make: Callable[[str, _P], bytes]) -> web.Response:
+    """The response for a page, which `make` renders in the format that the caller accepts."""
+    form = responses.form_of(request)
+    body = await connection_context_of(request).work(effort_of(page), partial(make, form, page))
+    return responses.answer(body, form, headers=responses.link_header(request, form, page.next_from))

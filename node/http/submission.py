@@ -1,0 +1,87 @@
+"""Submits the requests of HTTP callers to the service, and charges their pages to the memory budget."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TypeVar
+
+from aiohttp import web
+
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    AppendResult,
+    ClusterView,
+    MarkState,
+    PartitionPage,
+    Request,
+    Result,
+    StreamPage,
+    StreamsPage,
+    TagPage,
+)
+from allsource.config.schema import Limits
+from allsource.node.admission.pipeline import Admission, Service, UserAdmission
+from allsource.node.http.callers import caller_of
+from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.queries import Query
+from allsource.storage.model.errors import AllsourceError, Overloaded
+
+EVENT_ENVELOPE_BYTES = 300
+"""Response bytes per event, besides its data."""
+
+Page = StreamPage | PartitionPage | TagPage
+
+_R = TypeVar("_R", AppendResult, StreamPage, PartitionPage, TagPage, MarkState, StreamsPage, ClusterView)
+
+
+@dataclass
+class ServiceRoutes:
+    """The base of the routes that call the service. `partitions` is the cluster's number of partitions."""
+
+    service: Service
+    limits: Limits
+    partitions: int
+    admission: Admission
+
+    async def call(self, request: web.Request, asked: Request, kind: type[_R], within_ms: int = 0) -> _R:
+        """Authorize and submit a request, and return its result. `within_ms` is the time left after earlier
+        requests."""
+        caller = caller_of(request)
+        answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
+        context = connection_context_of(request)
+
+        def reply(outcome: Result | AllsourceError) -> None:
+            if isinstance(outcome, Page) and not context.hold_page(size_of(outcome)):
+                outcome = Overloaded(
+                    "too many responses are waiting to be read by clients; try again later"
+                )
+            if not answer.done():  # a shutdown may have cancelled the handler
+                answer.set_result(outcome)
+
+        timeout_ms = within_ms or Query(request).timeout_ms(self.limits)
+        admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
+        await admission.submit(asked, timeout_ms, reply, check_again=caller.check_again)
+        outcome = await answer
+        if not isinstance(asked, AppendRequest):  # an append has taken effect, so report its outcome
+            caller.check_again()
+        if isinstance(outcome, AllsourceError):
+            raise outcome
+        assert isinstance(outcome, kind), (
+            f"unexpected response {type(outcome).__name__} to the request {type(asked).__name__}"
+        )
+        return outcome
+
+
+def effort_of(page: Page) -> int:
+    """The cost of rendering the page, as the number of body bytes that take as long to parse."""
+    return size_of(page) // 4
+
+
+def size_of(page: Page) -> int:
+    """Estimate the memory of a page and its response: each chunk unpacked and again as JSON, plus each
+    event's other fields."""
+    size = 0
+    for piece in page.slices:
+        size += 2 * max(piece.chunk.raw_size, len(piece.chunk.data)) + EVENT_ENVELOPE_BYTES * piece.take
+    return size

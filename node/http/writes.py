@@ -1,0 +1,353 @@
+"""The routes that append and remove events.
+
+No removal can be undone, so nothing in its request is ignored or guessed. For example, only `{}` erases all
+events: an empty body, `null` and `[]` are errors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, UnsetType
+
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult, PartitionPage, ReadPartition
+from allsource.node.http import json_bodies, msgpack_bodies, responses, schemas, shapes
+from allsource.node.http.appends import AppendDraft, as_format_1_stored, request_of
+from allsource.node.http.bodies import (
+    COMPACT_RETRIES,
+    MSGPACK_VALUES,
+    body_bytes_max,
+    read_body,
+    read_bytes,
+    read_object,
+)
+from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
+from allsource.node.http.cloudevents.redelivery import as_first_delivered, stored_pages
+from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.operations import APPENDS, WITH_BODY, Operation, Parameter, Returns
+from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
+from allsource.node.http.responses import respond
+from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
+from allsource.node.requests.internal import asked as call_service
+from allsource.node.requests.internal import within
+from allsource.storage.model import deletions
+from allsource.storage.model.append import deletion_request
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import (
+    EventIdConflict,
+    InvalidRequest,
+    MarkRefused,
+    NotFound,
+    OutcomeUnknown,
+    Overloaded,
+    StreamDeleted,
+    UpgradeRequired,
+    WrongExpectedTag,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import new_event_id
+
+REMOVAL_BYTES_MAX = 128 << 10
+"""Enough for a list of 10,000 versions."""
+
+_Version = Annotated[int, Meta(ge=1, le=NUMBER_MAX)]
+_Expected = Annotated[
+    Any,
+    Meta(
+        description="The version that the stream must have, else `wrong_expected_version`.",
+        extra_json_schema=schemas.EXPECTED,
+    ),
+]
+
+
+class Truncate(msgspec.Struct, forbid_unknown_fields=True):
+    """A truncation of the stream in the path."""
+
+    before: Annotated[_Version, Meta(description="The first version that stays.")]
+    expected_version: _Expected = "any"
+
+
+class Erase(msgspec.Struct, forbid_unknown_fields=True):
+    """An erasure of events of the stream in the path."""
+
+    versions: (
+        Annotated[list[_Version], Meta(min_length=1, description="Omit it to erase all events.")]
+        | UnsetType
+    ) = UNSET
+    expected_version: _Expected = "any"
+
+
+_COMMITTED = "Committed."
+_AGAIN = "An earlier request with the same event ids was already committed; this is its result."
+_BINARY = (
+    "A CloudEvent may also be sent in binary mode: its data as the body, of any type, and its "
+    "attributes as headers (`ce-id`, `ce-source`, `ce-type`, `ce-specversion`, ...)."
+)
+_STREAM = STREAM._replace(schema=schemas.OWN_NAME)
+_EXPECTED = Parameter(
+    "expected_version",
+    "query",
+    "Only for CloudEvents, whose body has no field for the expected version.",
+    schemas.EXPECTED,
+)
+_APPENDED = {
+    "stream": "order-1",
+    "first_version": 1,
+    "last_version": 1,
+    "partition": 15,
+    "first_position": 1,
+    "last_position": 1,
+    "token": "15:4",
+}
+
+_REMOVAL_ERRORS = (*APPENDS, *WITH_BODY, NotFound, WrongExpectedVersion, UpgradeRequired, OutcomeUnknown)
+_ROLE = "If the cluster has a users file, this requires the role `delete` on the stream."
+_FOREVER = Parameter("forever", "query", "Whether the stream can never be reopened.", schemas.FLAG)
+
+
+def _removed(position: int) -> dict[int, Returns]:
+    example = {"stream": STREAM.example, "partition": 15, "position": position, "token": "15:5"}
+    return {200: Returns("The deletion is committed.", shapes.Removed, example)}
+
+
+class Writes(ServiceRoutes):
+    """The handlers."""
+
+    @Operation(
+        "POST /v1/streams/{stream}/events",
+        "appendToStream",
+        {
+            201: Returns(_COMMITTED, shapes.AppendedToStream, _APPENDED),
+            200: Returns(_AGAIN, shapes.AppendedToStream),
+        },
+        errors=(*APPENDS, WrongExpectedVersion, StreamDeleted, EventIdConflict, OutcomeUnknown),
+        parameters=(_STREAM, ID._replace(schema=_STREAM.schema), _EXPECTED, *TIMEOUTS),
+        body=json_bodies.AppendToStream,
+        example={
+            "expected_version": "no_stream",
+            "events": [
+                {"id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c", "type": "OrderPlaced", "data": {"total": 42}}
+            ],
+        },
+        takes_cloud_events=True,
+        note=_BINARY,
+    )
+    async def append(self, request: web.Request) -> web.Response:
+        """Append events to one stream atomically."""
+        stream, expected = stream_of(request), Query(request).expected()
+        result = await self._append(request, await self._read_append(request, stream, expected))
+        return respond(request, responses.appended_to_stream(result), _status(result))
+
+    @Operation(
+        "POST /v1/append",
+        "append",
+        {
+            201: Returns(
+                _COMMITTED,
+                shapes.Appended,
+                {
+                    "streams": [
+                        {"stream": "{ada}-account", "first_version": 1, "last_version": 1},
+                        {"stream": "{ada}-journal", "first_version": 1, "last_version": 1},
+                    ],
+                    "partition": 8,
+                    "first_position": 1,
+                    "last_position": 2,
+                    "token": "8:4",
+                },
+            ),
+            200: Returns(
+                f"{_AGAIN} For a request with only marks: they are already at these positions.",
+                shapes.Appended,
+            ),
+        },
+        errors=(
+            *APPENDS,
+            WrongExpectedVersion,
+            WrongExpectedTag,
+            MarkRefused,
+            StreamDeleted,
+            EventIdConflict,
+            OutcomeUnknown,
+        ),
+        parameters=TIMEOUTS,
+        body=json_bodies.Append,
+        example={
+            "streams": [
+                {
+                    "stream": "{ada}-account",
+                    "expected_version": "any",
+                    "events": [{"type": "Paid", "data": {"amount": 42}}],
+                },
+                {
+                    "stream": "{ada}-journal",
+                    "events": [
+                        {"id": "5b1f0a2b-3d7a-4f7e-9a51-0c7d1f0a2b3c", "type": "Noted", "data": "paid 42"}
+                    ],
+                },
+            ],
+            "expected_tag": 0,
+            "marks": [{"name": "payments", "position": 17, "generation": 1}],
+        },
+        takes_cloud_events=True,
+        note=_BINARY,
+    )
+    async def append_several(self, request: web.Request) -> web.Response:
+        """Append to several streams of one partition and move its marks, atomically.
+
+        Streams are in one partition if their ids share a `{tag}`. The `subject` of a CloudEvent names its
+        stream.
+        """
+        result = await self._append(request, await self._read_append(request, None))
+        return respond(request, responses.appended(result), _status(result))
+
+    @Operation(
+        "POST /v1/streams/{stream}/erase",
+        "eraseEvents",
+        _removed(2),
+        errors=_REMOVAL_ERRORS,
+        parameters=(STREAM, ID, *TIMEOUTS),
+        body=Erase,
+        example={"versions": [1]},
+        note=_ROLE,
+    )
+    async def erase(self, request: web.Request) -> web.Response:
+        """Remove the data and metadata of a stream's events.
+
+        The events keep their ids, types, versions and positions.
+        """
+        stream = stream_of(request)
+        body = await read_object(request, Erase, REMOVAL_BYTES_MAX)
+        versions = None if body.versions is UNSET else body.versions
+        return await self._remove(request, deletions.erasure(stream, versions, body.expected_version))
+
+    @Operation(
+        "POST /v1/streams/{stream}/truncate",
+        "truncateStream",
+        _removed(3),
+        errors=_REMOVAL_ERRORS,
+        parameters=(STREAM, ID, *TIMEOUTS),
+        body=Truncate,
+        example={"before": 2, "expected_version": 1},
+        note=_ROLE,
+    )
+    async def truncate(self, request: web.Request) -> web.Response:
+        """Delete a stream's events below a version.
+
+        The stream's versions continue.
+        """
+        stream = stream_of(request)
+        body = await read_object(request, Truncate, REMOVAL_BYTES_MAX)
+        command = deletions.truncation(stream, body.before, body.expected_version)
+        return await self._remove(request, command)
+
+    @Operation(
+        "DELETE /v1/streams/{stream}",
+        "deleteStream",
+        _removed(4),
+        errors=_REMOVAL_ERRORS,
+        parameters=(
+            STREAM,
+            ID,
+            _FOREVER,
+            _EXPECTED._replace(about="The version that the stream must have."),
+            *TIMEOUTS,
+        ),
+        note=_ROLE,
+    )
+    async def delete(self, request: web.Request) -> web.Response:
+        """Delete all events of a stream.
+
+        Without `forever`, an append reopens the stream after its old version.
+        """
+        query = Query(request)
+        stream, expected = stream_of(request), query.expected()
+        forever = query.flag("forever")
+        if await read_bytes(request, REMOVAL_BYTES_MAX):
+            raise InvalidRequest("this route takes no body; put forever and expected_version in the query")
+        command = deletions.deletion(stream, forever, "any" if expected is None else expected)
+        return await self._remove(request, command)
+
+    async def _remove(self, request: web.Request, command: deletions.Deletion) -> web.Response:
+        result = await self.call(
+            request, deletion_request(command, new_event_id(), self.partitions), AppendResult
+        )
+        removed: shapes.Removed = {
+            "stream": command.stream,
+            "partition": result.partition,
+            "position": result.last_position,
+            "token": result.token,
+        }
+        return respond(request, removed)
+
+    async def _append(self, request: web.Request, asked: AppendRequest) -> AppendResult:
+        try:
+            return await self.call(request, asked, AppendResult)
+        except EventIdConflict as conflict:
+            if mode_of(request.headers) and (first := await self._first_delivery(request, asked, conflict)):
+                return await self.call(request, first, AppendResult)
+            if not request.app.get(COMPACT_RETRIES):
+                raise
+        # The ids are known, so this attempt stores nothing: it is a duplicate, or a conflict again.
+        compact = await connection_context_of(request).work(
+            EFFORT * asked.data_bytes(), partial(as_format_1_stored, asked)
+        )
+        return await self.call(request, compact, AppendResult)
+
+    async def _first_delivery(
+        self, request: web.Request, asked: AppendRequest, conflict: EventIdConflict
+    ) -> AppendRequest | None:
+        """The stored append, if these CloudEvents differ from it only in their trace.
+
+        The node reads for itself, because a producer may lack the grant to read. The caller gets no event.
+        """
+        context = connection_context_of(request)
+
+        async def read(page: ReadPartition) -> PartitionPage:
+            submit = within(self.service.submit, Query(request).timeout_ms(self.limits))
+            outcome = await call_service(submit, page, PartitionPage)
+            if not context.hold_page(size_of(outcome)):
+                raise Overloaded("this node has reached its memory limit for HTTP; try again later")
+            return outcome
+
+        where = conflict.details
+        pages = await stored_pages(asked, where["partition"], where["first_position"], read)
+        effort = EFFORT * asked.data_bytes() + sum(map(effort_of, pages))
+        return await context.work(effort, partial(as_first_delivered, asked, pages))
+
+    async def _read_append(
+        self, request: web.Request, stream: str | None, expected: str | int | None = None
+    ) -> AppendRequest:
+        """Read the append in the body: to `stream` if the URL names one, else to several. `expected` is the
+        URL's expected version, for CloudEvents, which have no field for it."""
+        limits, most = self.limits, body_bytes_max(self.limits)
+        events_max = limits.append_events_max
+        read: Callable[[], AppendDraft]
+        if mode := mode_of(request.headers):
+            data, headers = await read_bytes(request, most), tuple(request.headers.items())
+            read = partial(append_in, mode, headers, data, events_max, stream, expected)
+            effort = EFFORT * len(data)
+        elif expected is None:
+            body = await read_body(request, most)
+            bodies = msgpack_bodies if body.is_msgpack else json_bodies
+            reader = bodies.one_stream if stream is not None else bodies.several_streams
+            read, effort = lambda: reader(body.text(), events_max), len(body.data)
+            if body.is_msgpack and request.app.get(MSGPACK_VALUES):
+                unpack = msgpack_bodies.one_stream if stream is not None else msgpack_bodies.several_streams
+                # A float takes 9 bytes in msgpack and as few as 4 in JSON, which the limit applies to.
+                read = partial(unpack, body.data, events_max, 3 * limits.event_bytes_max)
+        else:
+            why = "'expected_version' in the URL is for CloudEvents only; put it in the body instead"
+            raise InvalidRequest(why)
+        return await connection_context_of(request).work(
+            effort, lambda: request_of(read(), limits, self.partitions, stream)
+        )
+
+
+def _status(result: AppendResult) -> int:
+    """201, or 200 for an append that was already committed."""
+    return 200 if result.duplicate else 201
