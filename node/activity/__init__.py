@@ -2,8 +2,7 @@
 
     report     the types of the response
     traffic    condenses this node's metrics into samples, and keeps the samples of all nodes
-    timeline   a bounded list of the changes of leaders and node states
-    failovers  derives those changes from this node's view, and dates them
+    failovers  derives the changes of leaders and node states from this node's view, and keeps a timeline
     lag        how far each replica is behind its leader, from heartbeats
     recorder   connects these to the node, its clocks and its heartbeats
 

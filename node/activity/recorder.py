@@ -16,7 +16,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.shell.replica import Replica
-from allsource.node.activity.failovers import FailoverWatch
+from allsource.node.activity.failovers import FailoverWatch, LeaderRecord, Record
 from allsource.node.activity.lag import ReplicaLag
 from allsource.node.activity.report import (
     ClusterActivity,
@@ -25,7 +25,6 @@ from allsource.node.activity.report import (
     NodeChange,
     TrafficSample,
 )
-from allsource.node.activity.timeline import LeaderRecord, Record
 from allsource.node.activity.traffic import Totals, TrafficHistory, sample_between
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.instruments import Instruments

@@ -2,16 +2,14 @@
 
 * `pipeline`: the steps that both ports apply to a request.
 * `grants`: roles, and the name patterns that they are granted on.
-* `users`: users with their tokens, certificates and grants.
+* `users`: users with their tokens, certificates, grants and limits.
 * `authorization`: decides whether a user may make a request.
 * `redaction`: removes from a response what the user may not see.
-* `auditing`: the audit record of a truncation, deletion or erasure.
-* `limits`: the per-user limits.
-* `accounts`: enforces those limits on this node.
+* `accounts`: enforces the limits on this node.
 * `file`: parses and validates the users file.
 * `watcher`: reloads the users file when it changes.
 
-All but `pipeline`, `auditing` and the last two are pure.
+All but `pipeline` and the last two are pure.
 
 The node that the client reached decides; requests forwarded by peers are trusted.
 

@@ -22,9 +22,8 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     TagPage,
 )
-from allsource.node.admission.limits import NO_LIMITS, LimitName, Limits
 from allsource.node.admission.redaction import Reply
-from allsource.node.admission.users import User
+from allsource.node.admission.users import NO_LIMITS, LimitName, Limits, User
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
 _RATES: tuple[LimitName, ...] = ("events_per_s", "bytes_per_s")

@@ -39,8 +39,7 @@ from allsource.config.document import (
 from allsource.config.text_file import has_typographic_quotes, padding_of
 from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
-from allsource.node.admission.limits import KINDS, Limits
-from allsource.node.admission.users import User, Users
+from allsource.node.admission.users import LIMIT_KINDS, Limits, User, Users
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import OWN, check_beginning
 
@@ -224,9 +223,9 @@ class _Reader:
 
     def _limits(self, item: Item | None, key: str) -> Limits:
         found: dict[str, int] = {}
-        keys = self._keys(item, key, tuple(KINDS)) if item is not None else None
+        keys = self._keys(item, key, tuple(LIMIT_KINDS)) if item is not None else None
         for name, one in keys.values.items() if keys is not None else ():
-            if (kind := KINDS.get(name)) is not None:
+            if (kind := LIMIT_KINDS.get(name)) is not None:
                 try:
                     found[name] = kind.parse(_text(one))
                 except ValueError:

@@ -5,6 +5,8 @@
    in its connection (`cluster.budgets.request_inbox`), and an HTTP request in its task (`UserAdmission`).
 3. `Admission.submit` authorizes it, applies the user's rate limits and submits it. It redacts the response,
    and audits the outcome of a deletion.
+
+The node that the client reached writes that audit record. It holds the command, never event data.
 """
 
 from __future__ import annotations
@@ -18,14 +20,24 @@ from weakref import WeakValueDictionary
 from allsource.cluster.budgets.fair_share import FairShares, UserWindow
 from allsource.cluster.protocol.requests import AppendRequest, Request, Result
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.auditing import auditing
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
 from allsource.node.requests.context import Source
 from allsource.node.requests.internal import Submit
-from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded, Rejected
+from allsource.storage.model.append import deletion_in
+from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.errors import (
+    AllsourceError,
+    InvalidRequest,
+    OutcomeUnknown,
+    Overloaded,
+    Rejected,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.expected import NEVER_MET
+from allsource.storage.model.partition import DELETIONS
 
 
 class Service(Protocol):
@@ -94,7 +106,7 @@ class Admission:
         """Wrap `reply` to audit the outcome, if the request is a deletion."""
         if self.audit is None or not isinstance(request, AppendRequest):
             return reply
-        return auditing(self.audit, user.name, origin, request, reply)
+        return _auditing(self.audit, user.name, origin, request, reply)
 
     def queue_of(self, user: User) -> _Queue:
         """Where the user's HTTP requests wait."""
@@ -207,3 +219,37 @@ class _Queue:
                 turn.set_result(None)
             self._turns.popleft()
         self.share.forget(self)
+
+
+def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, result: str) -> None:
+    """Record the `result` of a deletion: `done` or an error code. A check that passed is not recorded."""
+    if command.expected == NEVER_MET and result == WrongExpectedVersion.code:
+        return
+    facts: dict[str, object] = {"operation": command.operation, "stream": command.stream}
+    if command.operation == "truncate":
+        facts["before"] = command.before
+    elif command.operation == "delete":
+        facts["forever"] = command.forever
+    else:
+        ranges = (str(low) if low == high else f"{low}-{high}" for low, high in command.versions)
+        facts["versions"] = ",".join(ranges) or "all"
+    audit.acted(who, address, f"{command.operation} {command.stream}", result, **facts)
+
+
+def _auditing(audit: Audit, who: str, address: str, request: AppendRequest, reply: Reply) -> Reply:
+    """Wrap `reply` to record the outcome, if the request is a well-formed deletion."""
+    if not request.parts or not request.parts[0].stream.startswith(DELETIONS):
+        return reply
+    try:
+        command = deletion_in(request)
+    except InvalidRequest:
+        return reply
+    if command is None:
+        return reply
+
+    def recorded(outcome: Result | AllsourceError) -> None:
+        result = outcome.code if isinstance(outcome, AllsourceError) else "done"
+        _audit_deletion(audit, who, address, command, result)
+        reply(outcome)
+
+    return recorded

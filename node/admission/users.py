@@ -1,15 +1,44 @@
-"""Users with their credentials and grants, and what a change of the users file revokes."""
+"""Users with their credentials, grants and limits, and what a change of the users file revokes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Literal, NamedTuple
 
 from allsource.cluster.protocol.access_token import digest_of
 from allsource.cluster.protocol.user_proof import CERTIFICATE
+from allsource.config.values import KIB, TIB, Count, Kind, Size
 from allsource.node.admission.grants import Grant, Rights, Role
-from allsource.node.admission.limits import NO_LIMITS, Limits
+
+LimitName = Literal["connections", "inflight", "bytes_per_s", "events_per_s", "tag_bytes"]
+
+
+class Limits(NamedTuple):
+    """A user's limits on each node. None means unlimited."""
+
+    connections: int | None = None
+    """Connections to both ports together."""
+    inflight: int | None = None
+    """Requests in flight, over all connections. Further ones wait."""
+    bytes_per_s: int | None = None
+    """Bytes of events appended and read."""
+    events_per_s: int | None = None
+    tag_bytes: int | None = None
+    """Bytes stored under one tag, across the whole cluster."""
+
+
+NO_LIMITS = Limits()
+
+LIMIT_KINDS: Mapping[str, Kind] = {
+    "connections": Count(1, 100_000),
+    "inflight": Count(1, 100_000),
+    "bytes_per_s": Size(KIB, TIB),
+    "events_per_s": Count(1, 1_000_000_000),
+    "tag_bytes": Size(KIB, 1 << 60),
+}
+"""The syntax and range of each limit."""
 
 
 @dataclass(frozen=True)

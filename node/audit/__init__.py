@@ -1,10 +1,7 @@
 """The system stream `$audit`, which records administrative actions, deletions and rejected credentials.
 
-* `record`: the content of an audit event (pure).
-* `rate_limit`: bounds the number of records (pure).
-* `trail`: appends the records in the background.
-
-`observe.audit` decides what is recorded and when; each record is also a line in the node's log.
+`observe.audit` decides what is recorded and when; each record is also a line in the node's log. `trail`
+stores the records.
 
 The stream is in the control partition, like `$cluster`. Every node replicates that partition, so no machine
 has the only copy, and applications that read all events do not see these. The cost is that a cluster

@@ -2,11 +2,30 @@
 
 `take` only queues a record. A task appends the records one at a time through the normal write path, and
 retries each with the same event id until it is committed. Without a quorum, records wait in memory. Records
-that exceed the queue or the rate limit (`rate_limit`) are dropped; the log and the next stored record
-report how many.
+that exceed the queue or the rate limit are dropped; the log and the next stored record report how many.
 
 One command can delete thousands of streams. Those records have their own, larger queue, and are appended
 in batches.
+
+A record's event type is `ActDone`, `ActFailed` or `TurnedAway`, and its data is a JSON object::
+
+    at        the time, by the clock of the recording node
+    node      the recording node
+    who       the user, or the secret that was presented; "(nobody)" without authentication
+    address   the caller's address; empty for the node's own actions
+    what      such as "remove n3", "make checkpoint daily", "ask over HTTP"
+    result    "done", the error code, or what was wrong with the credential
+    times     for `TurnedAway`: the rejections since that address's previous record
+    missing   if any: how many earlier records of this node are only in its log
+
+An action may add fields, such as `users`: the users that a reloaded file adds, removes and changes.
+A deletion adds `operation`, `stream`, and one of `before`, `forever` and `versions`.
+
+Each kind of record has a rate limit, so that rejected requests cannot fill a disk. The limit is a burst of
+`AT_ONCE` plus one per `EVERY_S`: 2,980 records of each kind a day, or 8,940 in all. A record takes about
+400 bytes and at most 4 KiB, so a node under constant attack adds about 4 MB a day to every node's store.
+Failed deletions have a limit of their own, so that they cannot crowd out other records. Successful ones
+have none, because each is an authorized write anyway.
 """
 
 from __future__ import annotations
@@ -15,20 +34,24 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
+import msgspec
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cluster.budgets.rate import TokenBucket
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
-from allsource.node.audit.rate_limit import record_limiter
-from allsource.node.audit.record import Record, fitting
 from allsource.node.observe.audit import DONE, KINDS
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.concurrency.background import keep_running
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, NoOwner, OutcomeUnknown, Unavailable
+from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import AUDIT_STREAM
+from allsource.storage.model.printable import printable
+from allsource.storage.model.times import rfc3339
 
 WAITING_MAX = 500
 """The queue's capacity: at most 2 MB, at 4 KiB per record."""
@@ -39,6 +62,51 @@ PAUSE_S = 0.5
 """The delay between two attempts."""
 WARN_AFTER_US = 10_000_000
 """Records that have waited this long are reported in the log."""
+
+TEXT_BYTES_MAX = 300
+"""The limit for each string. The log line has the full text."""
+
+AT_ONCE = 100
+"""The largest burst of records."""
+EVERY_S = 30.0
+"""The time after which one more record is allowed."""
+
+
+class Record(NamedTuple):
+    """An audit event to be stored. `facts` holds the fields besides node and time, after `fitting`."""
+
+    kind: str
+    node: str
+    at_us: int
+    facts: Mapping[str, object]
+    missing: int = 0
+    """Earlier records that were dropped."""
+
+    @property
+    def is_deletion(self) -> bool:
+        """Whether it records a truncation, deletion or erasure, or an attempt at one."""
+        return "operation" in self.facts and "stream" in self.facts
+
+    def event(self) -> NewEvent:
+        """The event, with a new id."""
+        data = {"at": rfc3339(self.at_us), "node": self.node, **self.facts}
+        if self.missing:
+            data["missing"] = self.missing
+        return NewEvent(self.kind, msgspec.json.encode(data))
+
+
+def fitting(facts: Mapping[str, object]) -> dict[str, object]:
+    """The fields, with strings made printable and truncated to `TEXT_BYTES_MAX`."""
+    return {key: _cut(value) if isinstance(value, str) else value for key, value in facts.items()}
+
+
+def _cut(text: str) -> str:
+    return printable(text[:TEXT_BYTES_MAX]).encode()[:TEXT_BYTES_MAX].decode(errors="ignore")
+
+
+def record_limiter(now_us: int) -> TokenBucket:
+    """The rate limiter for one kind of record. The last record of a burst is its debt."""
+    return TokenBucket(1 / EVERY_S, now_us, int((AT_ONCE - 1) * EVERY_S * 1_000_000))
 
 
 class AuditTrail:

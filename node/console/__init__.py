@@ -9,5 +9,5 @@ hold no data, so they need no credential.
 
 When the node that served a page dies, the page continues through another member. That member is another
 origin, so the page's Content-Security-Policy names the members, and they accept each other's pages
-(`node.http.cors`).
+(`node.http.guards`).
 """

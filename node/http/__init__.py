@@ -17,8 +17,7 @@ Requests::
 
     app                  collects the routes, and has the middleware
     operations           declares a route on its handler
-    guards               Host and Origin checks, request signatures, the founding id
-    cors                 cross-origin requests from the console of another member
+    guards               Host and Origin checks, CORS, request signatures, the founding id
     proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
     negotiation          `Accept` and `Accept-Encoding`
     callers              authentication, and audit records of administrative requests

@@ -15,7 +15,6 @@ from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
-from allsource.node.http import cors
 from allsource.node.http.about import ApiRoutes, NodeRoutes
 from allsource.node.http.backups import BackupRoutes, Backups
 from allsource.node.http.callers import Callers
@@ -25,7 +24,16 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import error_response, http_error, internal_error
 from allsource.node.http.groups.routes import GroupRoutes
-from allsource.node.http.guards import Hosts, check_founding, check_host, check_origin
+from allsource.node.http.guards import (
+    Hosts,
+    add_cors_headers,
+    allow_origin,
+    check_founding,
+    check_host,
+    check_origin,
+    is_preflight,
+    preflight_response,
+)
 from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
@@ -160,7 +168,7 @@ def _media_types(request: web.Request) -> tuple[str, ...]:
 async def _add_browser_headers(request: web.Request, response: web.StreamResponse) -> None:
     """Runs for every response, including one that a handler streams before the middleware sees it."""
     response.headers["X-Content-Type-Options"] = "nosniff"  # stored markup must never render as a page
-    cors.add_headers(request, response)
+    add_cors_headers(request, response)
 
 
 def _counting(
@@ -173,7 +181,7 @@ def _counting(
         with ExitStack() as calls:
             if counts_plain and not request.secure:
                 calls.callback(insecure.begin("plain_http", origin_of((request.remote,))))
-            is_public = console is not None and (console.serves(request) or cors.is_preflight(request))
+            is_public = console is not None and (console.serves(request) or is_preflight(request))
             if callers is not None and not is_public and callers.admits_anonymously(request):
                 calls.callback(insecure.begin("anonymous_http", origin_of((request.remote,))))
             return await handler(request)
@@ -199,9 +207,9 @@ def _every_answer(
             if console is not None and console.serves(request):  # no data, so any site may link to it
                 return console.respond(request, forwarded.prefix)
             if console is not None and "Origin" in headers and headers["Origin"] in console.origins():
-                cors.allow(request)
-                if cors.is_preflight(request):
-                    return cors.preflight_response()
+                allow_origin(request)
+                if is_preflight(request):
+                    return preflight_response()
             else:
                 check_origin(headers, forwarded)
             if callers is not None:

@@ -23,6 +23,7 @@ from allsource.node.http.operations import Operation, Parameter, Returns
 from allsource.node.http.queries import PARTITION, Query, partition_in
 from allsource.node.http.responses import answer, respond
 from allsource.node.observe.audit import Audit
+from allsource.node.observe.log_backoff import Throttle
 from allsource.storage.model.errors import DiskFull, Unavailable
 from allsource.storage.model.expected import VERSION_MAX
 
@@ -73,7 +74,7 @@ class BackupRoutes:
     secrets: Sequence[str]
     partitions: int
     audit: Audit
-    readers: dict[tuple[str, str], float] = field(default_factory=dict)
+    readers: Throttle = field(default_factory=lambda: Throttle(AUDIT_INTERVAL_S, time.monotonic))
 
     @Operation(
         "POST /v1/backup/cut",
@@ -139,10 +140,6 @@ class BackupRoutes:
         return administrator(request, body, self.secrets, self.audit, "back up", "a backup request")
 
     def _audit_read(self, name: str, address: str) -> None:
-        readers = self.readers
-        now = time.monotonic()
-        for reader in [reader for reader, at in readers.items() if now - at >= AUDIT_INTERVAL_S]:
-            del readers[reader]
-        if (name, address) not in readers:
-            readers[name, address] = now
+        self.readers.prune()
+        if self.readers.count((name, address)):
             self.audit.acted(name, address, "read logs for a backup", "done")

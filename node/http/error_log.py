@@ -16,6 +16,8 @@ from pathlib import PurePath
 import structlog
 from structlog.typing import FilteringBoundLogger
 
+from allsource.node.observe.log_backoff import Throttle
+
 QUIET_S = 10.0
 """Seconds between two lines of one kind: a flood of bad requests is 360 lines in an hour."""
 
@@ -28,38 +30,28 @@ class ClientErrorLog:
 
     def __init__(self, log: FilteringBoundLogger, clock: Callable[[], float] = time.monotonic) -> None:
         self._log = log
-        self._clock = clock
-        self._next: dict[str, float] = {}
-        self._suppressed: dict[str, int] = {}
+        self._throttle = Throttle(QUIET_S, clock)
 
     def client(self, event: str, **facts: object) -> None:
         """Log a client's misbehaviour. `event` must be one of a few fixed strings."""
-        if self._may_log(event):
-            self._log.warning(event, **facts, **self._since(event))
+        if times := self._throttle.count(event):
+            self._log.warning(event, **facts, **_suppressed(times))
 
     def defect(self, event: str, error: BaseException, **facts: object) -> None:
         """Log an unexpected exception with its type and location, but no values of variables."""
-        if self._may_log(event):
+        if times := self._throttle.count(event):
             self._log.error(
                 event,
                 error=type(error).__name__,
                 reason=str(error)[:_REASON_MAX],
                 where=_where(error),
                 **facts,
-                **self._since(event),
+                **_suppressed(times),
             )
 
-    def _may_log(self, event: str) -> bool:
-        now = self._clock()
-        if now < self._next.get(event, now):
-            self._suppressed[event] = self._suppressed.get(event, 0) + 1
-            return False
-        self._next[event] = now + QUIET_S
-        return True
 
-    def _since(self, event: str) -> dict[str, object]:
-        unsaid = self._suppressed.pop(event, 0)
-        return {"more_since_the_last_line": unsaid} if unsaid else {}
+def _suppressed(times: int) -> dict[str, int]:
+    return {"more_since_the_last_line": times - 1} if times > 1 else {}
 
 
 def _where(error: BaseException) -> str:

@@ -5,12 +5,16 @@ able to make a browser append events or create checkpoints on a local or interna
 
 * A **cross-origin** request is recognized by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.
   (Without these, a page could only send text/plain or a form, and `bodies` rejects both from a browser.)
-  The only exception is the console of another member (`cors`).
+  The only exception is the console of another member.
 * **DNS rebinding** points the page's own name at the node's address, which makes the node same-origin. That
   name appears in `Host`, so only known names are served: `localhost`, those in the config file and this
   machine's. An IP address cannot be rebound and is always served.
 
 A membership change must be signed with the cluster secret (`config.admin_key`).
+
+A console page whose node has died continues through another member, which is another origin. The middleware
+calls `allow_origin` for such a request (CORS). The page sends its token in `Authorization`. Credentials
+that a browser adds itself, such as client certificates, are never allowed.
 """
 
 from __future__ import annotations
@@ -20,15 +24,28 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from urllib.parse import urlsplit
 
+from aiohttp import web
+
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.http.bodies import is_from_browser
 from allsource.node.http.proxies import Forwarded
+from allsource.node.http.responses import Answer
 from allsource.storage.model.errors import Rejected
 
 _NAME_MAX = 253
 """Characters of a host name (RFC 1035 §2.3.4)."""
 
 _OWN_SITES = ("none", "same-origin")
+
+PREFLIGHT_MAX_AGE_S = 600
+"""How long a browser may reuse a preflight. The origin of each request is still checked."""
+
+_PREFLIGHT_HEADERS = {
+    "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
+    "Access-Control-Allow-Headers": "authorization, content-type, if-match, last-event-id",
+    "Access-Control-Max-Age": str(PREFLIGHT_MAX_AGE_S),
+}
+_ALLOWED_ORIGIN = web.RequestKey("allowed_origin", str)
 
 
 class HostRefused(Rejected):
@@ -111,6 +128,29 @@ def check_origin(headers: Mapping[str, str], forwarded: Forwarded) -> None:
             "a web page of another origin may not use this API; other clients should send no Origin header"
             + _proxy_hint(headers, forwarded)
         )
+
+
+def allow_origin(request: web.BaseRequest) -> None:
+    """Let the page that sent this request read the response."""
+    request[_ALLOWED_ORIGIN] = request.headers["Origin"]
+
+
+def is_preflight(request: web.BaseRequest) -> bool:
+    """Whether a browser is asking for permission to send a request. A preflight has no credential."""
+    return request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
+
+
+def preflight_response() -> web.Response:
+    """The response to a preflight from an allowed origin. It is the same for every path."""
+    return Answer(status=204, headers=_PREFLIGHT_HEADERS)
+
+
+def add_cors_headers(request: web.BaseRequest, response: web.StreamResponse) -> None:
+    """Add the CORS headers, if `allow_origin` was called for the request."""
+    if (origin := request.get(_ALLOWED_ORIGIN)) is not None:
+        response.headers["Access-Control-Allow-Origin"] = origin
+        response.headers["Access-Control-Expose-Headers"] = "ETag, Retry-After"
+        response.headers.add("Vary", "Origin")
 
 
 def _proxy_hint(headers: Mapping[str, str], forwarded: Forwarded) -> str:

@@ -25,8 +25,13 @@ from allsource.node.http.bodies import (
     read_bytes,
     read_object,
 )
-from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
-from allsource.node.http.cloudevents.redelivery import as_first_delivered, stored_pages
+from allsource.node.http.cloudevents.incoming import (
+    EFFORT,
+    append_in,
+    as_first_delivered,
+    mode_of,
+    stored_pages,
+)
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of

@@ -6,7 +6,7 @@
 * `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
 * `logging`: sets up the log.
 * `log_sink`: writes log lines without blocking or raising.
-* `log_backoff`: limits how often a lasting condition is logged.
+* `log_backoff`: limits how often a lasting condition or a repeated event is logged.
 * `leadership`: merges leadership changes into one log line.
 * `audit`: logs administrative actions and rejected credentials.
 

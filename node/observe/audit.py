@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
 
 import structlog
 from structlog.typing import FilteringBoundLogger
+
+from allsource.node.observe.log_backoff import Throttle
 
 QUIET_S = 10.0
 ADDRESSES_MAX = 256
@@ -25,13 +26,6 @@ NOBODY = "(nobody)"
 
 DONE, FAILED, TURNED_AWAY = KINDS = ("ActDone", "ActFailed", "TurnedAway")
 """The event types of audit records."""
-
-
-class _LastLogged(NamedTuple):
-    """When an address was last logged, and how often it was rejected since."""
-
-    at_s: float
-    times: int
 
 
 Keep = Callable[[str, Mapping[str, object]], None]
@@ -49,46 +43,36 @@ class Audit:
     ) -> None:
         self._log = log
         self._keep = keep
-        self._clock = clock
-        self._last_logged: dict[str, _LastLogged] = {}
+        self._rejections = Throttle(QUIET_S, clock)
 
     def acted(self, who: str, address: str, what: str, result: str, **facts: object) -> None:
         """Record an administrative action or an attempt at one. `result` is `done` or the failure."""
-        told = {"who": who or NOBODY, "address": address, "what": what, "result": result, **facts}
-        self._log.info("audit", **told)
-        self._keep(DONE if result == "done" else FAILED, told)
+        record = {"who": who or NOBODY, "address": address, "what": what, "result": result, **facts}
+        self._log.info("audit", **record)
+        self._keep(DONE if result == "done" else FAILED, record)
 
     def on_rejected(self, who: str, address: str, what: str, result: str) -> None:
         """Record a wrong or missing credential, or a denied request that a program keeps repeating.
 
         `who` is the name that the caller claims.
         """
-        now = self._clock()
-        if address not in self._last_logged and not self._has_room(now):
+        if address not in self._rejections.keys and not self._has_room():
             address = OTHERS
-        at_s, times = self._last_logged.get(address, _LastLogged(now - QUIET_S, 0))
-        times += 1
-        if now - at_s >= QUIET_S:
-            told = {
+        if times := self._rejections.count(address):
+            record = {
                 "who": who or NOBODY,
                 "address": address,
                 "what": what,
                 "result": result,
                 "times": times,
             }
-            self._log.warning("audit", **told)
-            self._keep(TURNED_AWAY, told)
-            at_s, times = now, 0
-        self._last_logged[address] = _LastLogged(at_s, times)
+            self._log.warning("audit", **record)
+            self._keep(TURNED_AWAY, record)
 
-    def _has_room(self, now: float) -> bool:
-        if len(self._last_logged) >= ADDRESSES_MAX:
-            self._last_logged = {
-                address: told
-                for address, told in self._last_logged.items()
-                if now - told.at_s < QUIET_S or address == OTHERS
-            }
-        return len(self._last_logged) < ADDRESSES_MAX
+    def _has_room(self) -> bool:
+        if len(self._rejections.keys) >= ADDRESSES_MAX:
+            self._rejections.prune(keep=OTHERS)
+        return len(self._rejections.keys) < ADDRESSES_MAX
 
 
 def default_audit() -> Audit:

@@ -1,12 +1,14 @@
-"""Limits how often a lasting condition is logged: at once, and then with exponential backoff.
+"""Limits how often something is logged.
 
-A condition may hold for hours or flap several times a second. Logging it each time could fill the very disk
-that it reports as full.
+A lasting condition may hold for hours or flap several times a second. Logging it each time could fill the
+very disk that it reports as full. `LogBackoff` logs it at once, and then with exponential backoff.
+
+A client or a peer controls how often its errors occur. `Throttle` logs them at a fixed rate, with a count.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 FIRST_US = 1_000_000
 LONGEST_US = 600_000_000
@@ -34,3 +36,28 @@ class LogBackoff:
         self._due_us = now + self._wait_us
         self._wait_us = min(2 * self._wait_us, LONGEST_US)
         return True
+
+
+class Throttle:
+    """Allows one line per `interval` for each key. `clock` is monotonic, in the unit of `interval`."""
+
+    def __init__(self, interval: float, clock: Callable[[], float]) -> None:
+        self._interval = interval
+        self._clock = clock
+        self.keys: dict[Hashable, tuple[float, int]] = {}
+        """For each key: when its next line is due, and its occurrences since the last line."""
+
+    def count(self, key: Hashable = "") -> int:
+        """Count an occurrence. Returns how many occurrences a line should report now; 0 for no line."""
+        now = self._clock()
+        due, times = self.keys.get(key, (now, 0))
+        if now < due:
+            self.keys[key] = due, times + 1
+            return 0
+        self.keys[key] = now + self._interval, 0
+        return times + 1
+
+    def prune(self, keep: Hashable = None) -> None:
+        """Forget the keys whose interval has ended, except `keep`."""
+        now = self._clock()
+        self.keys = {key: state for key, state in self.keys.items() if now < state[0] or key == keep}

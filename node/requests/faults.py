@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable
-from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.node.observe.instruments import Instruments
+from allsource.node.observe.log_backoff import Throttle
 from allsource.storage.model.errors import AllsourceError
 
 OnFault = Callable[[Exception], AllsourceError]
@@ -33,35 +33,20 @@ class Faults:
     ) -> None:
         self._log = log
         self._instruments = instruments
-        self._now_us = now_us
-        self._count = 0
-        self._logged_us = -EVERY_US
+        self._throttle = Throttle(EVERY_US, now_us)
 
     def met(self, error: Exception) -> AllsourceError:
         """Count the error, log it subject to the rate limit, and return the error for the caller."""
         self._instruments.failed()
-        self._count += 1
-        now = self._now_us()
-        if now - self._logged_us >= EVERY_US:
+        if times := self._throttle.count():
             where = traceback.extract_tb(error.__traceback__)[-1:]
             self._log.error(
                 "internal error in a request; this is a bug, please report it",
                 error=f"{type(error).__name__}: {error}"[:_SHOWN_CHARS],
                 where=[f"{frame.filename}:{frame.lineno}" for frame in where],
-                times=self._count,
+                times=times,
             )
-            self._logged_us, self._count = now, 0
         return AllsourceError("internal error; nothing was changed, and the node's log has the details")
-
-
-class _Logged(NamedTuple):
-    """When a peer's violation was last logged, and how many have occurred since."""
-
-    at_us: int
-    times: int
-
-
-_NEVER = _Logged(-VIOLATION_EVERY_US, 0)
 
 
 class ProtocolViolations:
@@ -73,16 +58,12 @@ class ProtocolViolations:
     ) -> None:
         self._log = log
         self._instruments = instruments
-        self._now_us = now_us
-        self._logged: dict[str, _Logged] = {}
+        self._throttle = Throttle(VIOLATION_EVERY_US, now_us)
 
     def heard(self, peer: str, error: ProtocolError) -> None:
         """Count the violation, and log it subject to the rate limit."""
         self._instruments.failed()
-        now = self._now_us()
-        logged_us, times = self._logged.get(peer, _NEVER)
-        times += 1
-        if now - logged_us >= VIOLATION_EVERY_US:
+        if times := self._throttle.count(peer):
             self._log.error(
                 "protocol violation by a peer; connection closed. Check whether the peer runs "
                 "another version "
@@ -91,8 +72,6 @@ class ProtocolViolations:
                 reason=str(error)[:_SHOWN_CHARS],
                 times=times,
             )
-            logged_us, times = now, 0
-        self._logged[peer] = _Logged(logged_us, times)
 
 
 def not_expected(error: Exception) -> AllsourceError:

@@ -1,9 +1,9 @@
 """CloudEvents 1.0, stored so that a read returns the same events.
 
 * `attributes`: validates attributes, and converts them to and from metadata.
-* `incoming`: decodes the three modes of the HTTP binding into drafts of an append.
+* `incoming`: decodes the three modes of the HTTP binding into drafts of an append, and recognizes a retry
+  that differs only in its trace.
 * `outgoing`: renders any stored event as a CloudEvent.
-* `redelivery`: recognizes a retry that differs only in its trace.
 
 `type` and `data` become the event's type and data. An `id` that is a UUID becomes the event's id; otherwise
 a UUID 5 is derived from stream, source and id, so that retries are idempotent. All attributes but `type`

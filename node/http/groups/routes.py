@@ -1,10 +1,15 @@
-"""The routes under `/v1/groups`: the state of consumer groups, and pause, resume, replay and skip."""
+"""The routes under `/v1/groups`: the state of consumer groups, and pause, resume, replay and skip.
+
+A user who may not list all groups gets those that its grants name. The node finds them with the requests
+that this user could send itself: a listing for each granted prefix, and a read for each granted name.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,22 +17,31 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
-from allsource.cluster.protocol.requests import AppendPart, AppendRequest
+from allsource.cluster.protocol.listing import MergedStreams
+from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ListStreams, StreamsPage
 from allsource.node.admission.pipeline import UserAdmission
+from allsource.node.admission.users import User
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_bytes, read_object
 from allsource.node.http.callers import caller_of
 from allsource.node.http.groups import shapes
-from allsource.node.http.groups.listing import list_groups
 from allsource.node.http.groups.parked import ParkedIndex
 from allsource.node.http.groups.store import ServiceStore
 from allsource.node.http.operations import APPENDS, NEEDS_LEADER, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import CONSISTENCY, ID, LIMIT, PREFIX, TIMEOUTS, Query, group_in
+from allsource.node.http.reads import STREAMS_MAX
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
 from allsource.storage.model.errors import InvalidRequest, NotFound, OutcomeUnknown, Rejected
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.groups import group_exists, mark_of_group, stream_of_group
+from allsource.storage.model.groups import (
+    NAME_BYTES_MAX,
+    check_group,
+    group_exists,
+    group_of_stream,
+    mark_of_group,
+    stream_of_group,
+)
 from allsource.storage.model.partition import check_stream_id
 from allsource.storage.model.times import as_microseconds, rfc3339
 from allsource.storage.subscriptions.group_control import GroupControl, GroupState
@@ -83,7 +97,7 @@ class GroupRoutes(ServiceRoutes):
         query = Query(request)
         prefix, after = query.beginning("prefix"), query.beginning("after")
         limit, store = query.limit(GROUPS_MAX), self._store(request)
-        names = await list_groups(store, caller_of(request).user, prefix, after, limit + 1)
+        names = await _visible_groups(store, caller_of(request).user, prefix, after, limit + 1)
         groups = [
             _summary(await _control(store, name).state(), await self.parked.counts(store, name))
             for name in names[:limit]
@@ -329,3 +343,59 @@ def _failure(failure: GroupFailure) -> shapes.MemberFailure:
         "error": failure.error,
         "time": rfc3339(as_microseconds(failure.time)),
     }
+
+
+async def _visible_groups(
+    store: ServiceStore, user: User, prefix: str, after: str, limit: int
+) -> list[str]:
+    """The first `limit` groups with this prefix that sort after `after`. Raises `AccessDenied` for a user
+    who may see no group at all."""
+    prefixes, granted = _sources(user, prefix)
+    found: list[str] = []
+    while True:
+        wanted = limit - len(found)
+        listed = [name for one in prefixes for name in await _listed(store, one, after, wanted)]
+        names = sorted({*listed, *(name for name in granted if name > after)})[:wanted]
+        types = await asyncio.gather(*[newest_type(store, name) for name in names])
+        found += [name for name, newest in zip(names, types, strict=True) if group_exists(newest)]
+        if len(names) < wanted or len(found) == limit:
+            return found
+        after = names[-1]
+
+
+def _sources(user: User, prefix: str) -> tuple[list[str], list[str]]:
+    """The prefixes to list, and the names to look up. A grant can also name marks that no group has."""
+    consume = user.rights.consume
+    if user.is_superuser or user.has("ops") or consume.covers_all(prefix) or consume.is_empty:
+        prefixes = [prefix]
+    else:
+        prefixes = [one for one in consume.beginnings if one.startswith(prefix)]
+    names = [one for one in consume.whole if one.startswith(prefix) and _is_name(one)]
+    return [one for one in prefixes if "/" not in one], names
+
+
+async def _listed(store: ServiceStore, prefix: str, after: str, limit: int) -> list[str]:
+    """At least the first `limit` names that have a group's own stream, or all if there are fewer."""
+    names: list[str] = []
+    first = ListStreams(0, _bound(prefix), _bound(after), STREAMS_MAX, store.local)
+    while True:
+        merged = MergedStreams(first, range(store.partition_count))
+        while questions := merged.questions():
+            merged.answered(await asyncio.gather(*[store.ask(one, StreamsPage) for one in questions]))
+        names += filter(_is_name, [group_of_stream(info.stream) for info in merged.streams])
+        if len(names) >= limit or len(merged.streams) < first.limit:
+            return names
+        first = first._replace(after=merged.streams[-1].stream)
+
+
+def _bound(text: str) -> str:
+    """A prefix or bound of group names as one of streams. It is cut to fit, but stays longer than any
+    group's name, so it selects the same groups."""
+    return stream_of_group(text.encode()[: NAME_BYTES_MAX + 8].decode(errors="ignore"))
+
+
+def _is_name(name: str) -> bool:
+    with suppress(InvalidRequest):
+        check_group(name)
+        return True
+    return False

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from allsource.cluster.membership.liveness import DOWN, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry
-from allsource.node.activity.failovers import FailoverWatch
-from allsource.node.activity.timeline import LeaderRecord, NodeRecord
+from allsource.node.activity.failovers import FailoverWatch, LeaderRecord, NodeRecord
 
 MS = 1000
 TIMES = {"heartbeat_us": 100 * MS, "suspicion_us": 500 * MS}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from allsource.node.activity.timeline import LeaderRecord, Timeline
+from allsource.node.activity.failovers import LeaderRecord, Timeline
 
 
 def test_the_initial_state_and_the_changes_give_the_present_from_any_cursor() -> None:

@@ -30,8 +30,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.config.schema import AuthSettings
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.limits import Limits
-from allsource.node.admission.users import User
+from allsource.node.admission.users import Limits, User
 from allsource.storage.model.append import append_part
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, Overloaded

@@ -12,9 +12,8 @@ import pytest
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.requests import AppendRequest, Pong, ReadMark, ReadStream
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.limits import Limits
 from allsource.node.admission.pipeline import Admission, UserAdmission
-from allsource.node.admission.users import User
+from allsource.node.admission.users import Limits, User
 from allsource.node.http.callers import Unauthorized
 from allsource.storage.model.append import AppendPart, deletion_request
 from allsource.storage.model.chunks import pack_events

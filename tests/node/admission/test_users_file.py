@@ -10,8 +10,7 @@ from allsource.config.document import ConfigFault, Fault
 from allsource.node.admission import file as users_file
 from allsource.node.admission.file import read_users, users_in
 from allsource.node.admission.grants import Grant
-from allsource.node.admission.limits import Limits
-from allsource.node.admission.users import User, Users, changes
+from allsource.node.admission.users import Limits, User, Users, changes
 from tests.node.users import grant, token_of
 
 ONE, TWO = token_of("orders").digest, token_of("orders", 2).digest

@@ -12,8 +12,7 @@ import pytest
 import structlog
 
 from allsource.cli.app import run
-from allsource.node.audit.rate_limit import AT_ONCE, EVERY_S
-from allsource.node.audit.trail import WAITING_MAX
+from allsource.node.audit.trail import AT_ONCE, EVERY_S, WAITING_MAX
 from allsource.node.observe.audit import KINDS
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page

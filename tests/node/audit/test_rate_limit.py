@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.node.audit.rate_limit import AT_ONCE, EVERY_S, record_limiter
+from allsource.node.audit.trail import AT_ONCE, EVERY_S, record_limiter
 
 DAY_S = 86_400
 

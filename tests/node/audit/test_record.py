@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from allsource.node.audit.record import Record, fitting
+from allsource.node.audit.trail import Record, fitting
 
 FACTS = {"who": "ada", "address": "10.0.0.7", "what": "remove n3", "result": "done"}
 

@@ -14,8 +14,7 @@ from structlog.testing import LogCapture
 
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, StreamPage
 from allsource.node.audit import trail as trail_module
-from allsource.node.audit.rate_limit import AT_ONCE
-from allsource.node.audit.trail import WAITING_MAX, AuditTrail
+from allsource.node.audit.trail import AT_ONCE, WAITING_MAX, AuditTrail
 from allsource.node.observe.audit import DONE, FAILED, KINDS, TURNED_AWAY
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotFound, OutcomeUnknown

@@ -10,7 +10,7 @@ import pytest
 from allsource.client import Backoff, HandlerFailed, NewEvent, SqliteTable
 from allsource.client.consuming import consumer
 from allsource.node.consumer_groups import coordinator
-from allsource.node.http.groups import listing, parked
+from allsource.node.http.groups import parked, routes
 from allsource.node.http.groups.store import ServiceStore
 from allsource.storage.model import groups
 from allsource.storage.model.errors import NoOwner
@@ -198,7 +198,7 @@ async def test_skip_and_replay_reach_a_group_with_a_table(api, client):
 
 
 async def test_the_list_is_paged_and_leaves_out_deleted_groups(api, client, monkeypatch):
-    monkeypatch.setattr(listing, "STREAMS_MAX", 3)
+    monkeypatch.setattr(routes, "STREAMS_MAX", 3)
     names = ["a", "a-b", "a0", "b", "c", "d", "é" * 32]
     await create(client, *names)
     for name in ("b", "c"):

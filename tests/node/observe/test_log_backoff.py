@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.node.observe.log_backoff import LONGEST_US, RESET_AFTER_US, LogBackoff
+from allsource.node.observe.log_backoff import LONGEST_US, RESET_AFTER_US, LogBackoff, Throttle
 
 SECOND = 1_000_000
 
@@ -37,3 +37,25 @@ def test_the_backoff_resets_after_a_quiet_period() -> None:
     lines(reminder, clock, 40)
     clock.now += RESET_AFTER_US
     assert lines(reminder, clock, 4) == [0, 1, 3]
+
+
+def test_a_throttle_reports_the_suppressed_occurrences_of_each_key() -> None:
+    now = 0
+    throttle = Throttle(10, lambda: now)
+    assert [throttle.count(key) for key in "aaba"] == [1, 0, 1, 0]
+    now = 9
+    assert throttle.count("a") == 0
+    now = 10
+    assert [throttle.count(key) for key in "aab"] == [4, 0, 1]
+
+
+def test_pruning_a_throttle_keeps_recent_keys_and_the_named_one() -> None:
+    now = 0
+    throttle = Throttle(10, lambda: now)
+    for key in ("old", "named", "named"):
+        throttle.count(key)
+    now = 10
+    throttle.count("recent")
+    throttle.prune(keep="named")
+    assert throttle.keys.keys() == {"named", "recent"}
+    assert throttle.count("named") == 2
