@@ -10,7 +10,6 @@ error stops each stream at a different line: a corrected file must keep the ids 
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Callable
 from hashlib import blake2b
@@ -236,12 +235,6 @@ def _cloud_event(record: Record) -> Stored:
     if subject is None:
         raise InvalidRequest("subject: is missing; in a CloudEvent it names the event's stream")
     check_stream_id(subject)
-    data = draft.data.raw
-    if draft.data.is_base64:
-        try:
-            data = base64.b64decode(data, validate=True)
-        except ValueError as error:
-            raise InvalidRequest(f"data_base64: not valid base64: {error}") from None
     metadata = draft.metadata.raw if draft.metadata else b""
-    event = NewEvent(draft.type, data, metadata, draft.data.encoding, draft.id)
+    event = NewEvent(draft.type, draft.data.raw, metadata, draft.data.encoding, draft.id)
     return Stored(subject, 0, event, record.place)

@@ -19,9 +19,8 @@ binary data, or JSON text with `"encoding": "json"`. Marks without streams need 
 from __future__ import annotations
 
 import base64
-import binascii
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -57,13 +56,10 @@ NO_PARTITION = -1
 
 
 class Content(NamedTuple):
-    """An event's data or metadata as received."""
+    """An event's data or metadata as it is stored."""
 
     raw: bytes
-    """The bytes that are stored, unless `is_base64`."""
-    encoding: int
-    is_base64: bool = False
-    """`raw` is base64 of the bytes that are stored."""
+    encoding: int = JSON
 
 
 class EventDraft(NamedTuple):
@@ -78,26 +74,51 @@ class EventDraft(NamedTuple):
 class StreamDraft(NamedTuple):
     """What a body appends to one stream. `stream` is None if the URL names it."""
 
-    stream: Any
-    expected: Any
-    events: Sequence[EventDraft]
-
-
-class MarkDraft(NamedTuple):
-    """A decoded mark, not yet validated."""
-
-    name: Any
-    position: Any
-    generation: Any
+    stream: Any = None
+    expected_version: Any = "any"
+    events: Sequence[EventDraft] = ()
 
 
 class AppendDraft(NamedTuple):
     """A decoded append. Omitted fields are None or empty."""
 
-    streams: Sequence[StreamDraft]
+    streams: Sequence[StreamDraft] = ()
     expected_tag: Any = None
-    marks: Sequence[MarkDraft] = ()
+    marks: Sequence[Mapping[str, Any]] = ()
     partition: Any = None
+
+
+def event_draft(
+    fields: Mapping[str, Any], where: str, content: Callable[[Any, str, str, str | None], Content]
+) -> EventDraft:
+    """The event with these fields. `content` decodes data or metadata in the body's format. It takes the
+    value, its location, the key of its encoding and that encoding."""
+
+    def decoded(key: str, encoding_key: str) -> Content:
+        encoding = content_encoding(fields.get(encoding_key), f"{where}{encoding_key}")
+        return content(fields[key], f"{where}{key}", encoding_key, encoding)
+
+    data = decoded("data", "encoding")
+    metadata = None if fields.get("metadata") is None else decoded("metadata", "metadata_encoding")
+    return EventDraft(fields["type"], data, metadata, fields.get("id"))
+
+
+def content_encoding(value: Any, where: str) -> str | None:
+    """The value of `encoding` or `metadata_encoding`, checked."""
+    if value not in (None, "json", "base64"):
+        raise InvalidRequest(f'{where}: must be "json" or "base64", not {str(value)[:40]!r}')
+    encoding: str | None = value
+    return encoding
+
+
+def from_base64(text: bytes | None, where: str) -> Content:
+    """The bytes that a string holds in base64. `text` is None if the value is not a string."""
+    if text is None:
+        raise InvalidRequest(f"{where}: base64 must be a string")
+    try:
+        return Content(base64.b64decode(text, validate=True), BINARY)
+    except ValueError as error:
+        raise InvalidRequest(f"{where}: not valid base64: {error}") from error
 
 
 def request_of(
@@ -105,15 +126,18 @@ def request_of(
 ) -> AppendRequest:
     """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`."""
     if stream is not None:
-        _check_reserved(stream, parse_expected(draft.streams[0].expected), limits)
+        _check_reserved(stream, parse_expected(draft.streams[0].expected_version), limits)
         parts = [_part(stream, draft.streams[0], "", limits)]
     elif draft.streams or draft.marks:
         parts = [_named_part(one, f"streams[{i}]", limits) for i, one in enumerate(draft.streams)]
     else:
         raise InvalidRequest("streams: must be a list of at least one, unless there are marks")
-    marks = tuple([Mark(*mark) for mark in draft.marks])
+    marks = tuple([Mark(mark["name"], mark["position"], mark.get("generation", 0)) for mark in draft.marks])
     check_marks(marks)
-    request = AppendRequest(tuple(parts), _expected_tag(draft), marks, _partition(draft))
+    expected_tag = _number(draft.expected_tag, "expected_tag", ANY)
+    request = AppendRequest(
+        tuple(parts), expected_tag, marks, _number(draft.partition, "partition", NO_PARTITION)
+    )
     if request.expected_tag != ANY:
         check_expected_tag(request)
     partition_of_append(request, partitions)
@@ -146,26 +170,16 @@ def _check_reserved(stream: str, expected: int, limits: Limits) -> None:
         check_own_stream(stream, expected)
 
 
-def _expected_tag(draft: AppendDraft) -> int:
-    expected = draft.expected_tag
-    if expected is None:
-        return ANY
-    if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
-        raise InvalidRequest(f"expected_tag: must be a non-negative integer, not {shown(expected)}")
-    return expected
-
-
-def _partition(draft: AppendDraft) -> int:
-    partition = draft.partition
-    if partition is None:
-        return NO_PARTITION
-    if type(partition) is not int or not 0 <= partition <= NUMBER_MAX:
-        raise InvalidRequest(f"partition: must be a non-negative integer, not {shown(partition)}")
-    return partition
+def _number(value: Any, key: str, default: int) -> int:
+    if value is None:
+        return default
+    if type(value) is not int or not 0 <= value <= NUMBER_MAX:
+        raise InvalidRequest(f"{key}: must be a non-negative integer, not {shown(value)}")
+    return value
 
 
 def _named_part(draft: StreamDraft, where: str, limits: Limits) -> AppendPart:
-    expected = parse_expected(draft.expected)
+    expected = parse_expected(draft.expected_version)
     try:
         check_stream_id(draft.stream)
         _check_reserved(draft.stream, expected, limits)
@@ -180,7 +194,7 @@ def _check_count(count: int, limits: Limits) -> None:
 
 
 def _part(stream: str, draft: StreamDraft, where: str, limits: Limits) -> AppendPart:
-    expected = parse_expected(draft.expected)
+    expected = parse_expected(draft.expected_version)
     if not draft.events:
         raise InvalidRequest(f"{where}events: must be a list of at least one")
     _check_count(len(draft.events), limits)
@@ -196,11 +210,10 @@ def _event(draft: EventDraft, where: str, limits: Limits) -> tuple[bytes, str, b
         check_event_type(draft.type)
     except InvalidRequest as error:
         raise InvalidRequest(f"{where}.type: {error.message}") from error
-    data = _stored(draft.data, f"{where}.data")
-    metadata = b"" if draft.metadata is None else _stored(draft.metadata, f"{where}.metadata")
+    data, encoding = draft.data
+    metadata = b"" if draft.metadata is None else draft.metadata.raw
     if len(data) + len(metadata) > limits.event_bytes_max:
-        raise placed(where, event_too_large(limits.event_bytes_max, len(data) + len(metadata)))
-    encoding = BINARY if draft.data.is_base64 else draft.data.encoding
+        raise located(where, event_too_large(limits.event_bytes_max, len(data) + len(metadata)))
     return _event_id(draft.id, where), draft.type, data, metadata, encoding
 
 
@@ -214,28 +227,6 @@ def _event_id(value: Any, where: str) -> bytes:
     raise InvalidRequest(f"{where}.id: an id is a UUID like 0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c")
 
 
-def _stored(content: Content, where: str) -> bytes:
-    if not content.is_base64:
-        return content.raw
-    try:
-        return base64.b64decode(content.raw, validate=True)
-    except (binascii.Error, ValueError) as error:
-        raise InvalidRequest(f"{where}: not valid base64: {error}") from error
-
-
-def placed(where: str, error: TooLarge) -> TooLarge:
+def located(where: str, error: TooLarge) -> TooLarge:
     """The same error, prefixed with its location in the body."""
     return TooLarge(f"{where}: {error.message}", **error.details)
-
-
-def content_encoding(value: Any, where: str) -> str | None:
-    """The value of `encoding` or `metadata_encoding`, checked."""
-    if value not in (None, "json", "base64"):
-        raise InvalidRequest(f'{where}: must be "json" or "base64", not {str(value)[:40]!r}')
-    found: str | None = value
-    return found
-
-
-def as_json(raw: bytes) -> Content:
-    """The content that is this JSON text."""
-    return Content(raw, JSON)

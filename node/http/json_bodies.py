@@ -13,14 +13,14 @@ from allsource.node.http.appends import (
     AppendDraft,
     Content,
     EventDraft,
-    MarkDraft,
     StreamDraft,
-    as_json,
     content_encoding,
+    event_draft,
+    from_base64,
 )
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import BINARY, EVENT_TYPE_BYTES_MAX
+from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
 
 _SHORT = 1024
 """The size limit of an id, type, stream name or similar value as written. A character may be a six-byte
@@ -136,58 +136,51 @@ def one_stream(body: bytes, events_max: int) -> AppendDraft:
 def several_streams(body: bytes, events_max: int) -> AppendDraft:
     """The body of an append to several streams."""
     # Streams are counted too, and each has an event.
-    found = rawjson.decode(body, Append, 2 * events_max + MARKS_MAX)
-    streams = [_stream(fields, f"streams[{i}].") for i, fields in enumerate(found.get("streams", ()))]
-    marks = [_mark(fields, f"marks[{i}].") for i, fields in enumerate(found.get("marks", ()))]
-    return AppendDraft(streams, _scalar(found, "expected_tag", ""), marks, _scalar(found, "partition", ""))
-
-
-def _mark(fields: dict[str, Any], where: str) -> MarkDraft:
-    generation = _scalar(fields, "generation", where) if "generation" in fields else 0
-    return MarkDraft(_scalar(fields, "name", where), _scalar(fields, "position", where), generation)
+    fields = _parsed(rawjson.decode(body, Append, 2 * events_max + MARKS_MAX), "")
+    fields["streams"] = [
+        _stream(part, f"streams[{i}].") for i, part in enumerate(fields.get("streams", ()))
+    ]
+    fields["marks"] = [_parsed(mark, f"marks[{i}].") for i, mark in enumerate(fields.get("marks", ()))]
+    return AppendDraft(**fields)
 
 
 def _stream(fields: dict[str, Any], where: str) -> StreamDraft:
-    events = [_event(event, f"{where}events[{i}].") for i, event in enumerate(fields["events"])]
-    expected = _scalar(fields, "expected_version", where) if "expected_version" in fields else "any"
-    return StreamDraft(_scalar(fields, "stream", where), expected, events)
+    fields["events"] = [_event(event, f"{where}events[{i}].") for i, event in enumerate(fields["events"])]
+    return StreamDraft(**_parsed(fields, where))
 
 
 def _event(fields: dict[str, Any], where: str) -> EventDraft:
-    data = _content(fields, "data", "encoding", where)
-    metadata = None
-    if fields.get("metadata", b"null") != b"null":
-        metadata = _content(fields, "metadata", "metadata_encoding", where)
-    else:
-        content_encoding(_scalar(fields, "metadata_encoding", where), f"{where}metadata_encoding")
-    return EventDraft(_scalar(fields, "type", where), data, metadata, _scalar(fields, "id", where))
+    fields = _parsed(fields, where)
+    if fields.get("metadata", b"null") == b"null":
+        fields["metadata"] = None
+        content_encoding(fields.get("metadata_encoding"), f"{where}metadata_encoding")
+    return event_draft(fields, where, _content)
 
 
-def _content(fields: dict[str, Any], key: str, encoding_key: str, where: str) -> Content:
-    raw: bytes = fields[key]
-    encoding = content_encoding(_scalar(fields, encoding_key, where), f"{where}{encoding_key}")
-    if encoding == "base64":
-        return Content(base64_in(raw, f"{where}{key}"), BINARY, is_base64=True)
+def _content(raw: bytes, where: str, encoding_key: str, encoding: str | None) -> Content:
+    return base64_content(raw, where) if encoding == "base64" else json_content(raw, where)
+
+
+def json_content(raw: bytes, where: str) -> Content:
+    """The content that is this JSON value of a body."""
     try:
         rawjson.check_depth(raw)
     except RecursionError as error:
-        raise InvalidRequest(f"{where}{key}: nested too deeply") from error
-    return as_json(raw)
+        raise InvalidRequest(f"{where}: nested too deeply") from error
+    return Content(raw)
 
 
-def base64_in(raw: bytes, where: str) -> bytes:
-    """The characters of a JSON string that is to hold base64."""
-    if raw[:1] != b'"':
-        raise InvalidRequest(f"{where}: base64 must be a string")
+def base64_content(raw: bytes, where: str) -> Content:
+    """The content that this JSON string holds in base64."""
     # Base64 has no character that must be escaped; only `\\/` is an escape that some encoders write.
-    return raw[1:-1].replace(b"\\/", b"/")
+    return from_base64(raw[1:-1].replace(b"\\/", b"/") if raw[:1] == b'"' else None, where)
 
 
-def _scalar(fields: dict[str, Any], key: str, where: str) -> Any:
-    """A short value; None if it is not there."""
-    raw = fields.get(key)
-    if raw is None:
-        return None
-    if len(raw) > _SHORT or raw[:1] in (b"[", b"{"):
-        raise InvalidRequest(f"{where}{key}: must be a short string or number")
-    return json.loads(raw)
+def _parsed(fields: dict[str, Any], where: str) -> dict[str, Any]:
+    """Replace the text of each short value with that value. Lists, data and metadata stay as they are."""
+    for key, raw in fields.items():
+        if type(raw) is bytes and key not in ("data", "metadata"):
+            if len(raw) > _SHORT or raw[:1] in (b"[", b"{"):
+                raise InvalidRequest(f"{where}{key}: must be a short string or number")
+            fields[key] = json.loads(raw)
+    return fields

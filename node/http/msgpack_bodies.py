@@ -16,11 +16,10 @@ from allsource.node.http.appends import (
     AppendDraft,
     Content,
     EventDraft,
-    MarkDraft,
     StreamDraft,
-    as_json,
-    content_encoding,
-    placed,
+    event_draft,
+    from_base64,
+    located,
 )
 from allsource.storage.model.append import MARKS_MAX, too_many_marks
 from allsource.storage.model.errors import InvalidRequest
@@ -33,8 +32,7 @@ def one_stream(body: bytes, events_max: int, value_bytes_max: int = 0) -> Append
     of up to that size, which are stored as JSON."""
     reader = _Reader(body, events_max, value_bytes_max)
     fields = {"expected_version": reader.scalar, "events": reader.events}
-    draft: AppendDraft = reader.whole(lambda: AppendDraft([reader.stream(fields, "")]))
-    return draft
+    return AppendDraft([StreamDraft(**reader.whole(lambda: reader.fields(fields, "")))])
 
 
 def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
@@ -46,10 +44,7 @@ def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> A
         "marks": reader.marks,
         "partition": reader.scalar,
     }
-    found: dict[str, Any] = reader.whole(lambda: reader.fields(known, ""))
-    return AppendDraft(
-        found.get("streams", []), found.get("expected_tag"), found.get("marks", []), found.get("partition")
-    )
+    return AppendDraft(**reader.whole(lambda: reader.fields(known, "")))
 
 
 _Read = Callable[[str], Any]
@@ -79,8 +74,8 @@ class _Reader:
             raise InvalidRequest("the body is not valid msgpack: extra data follows its value")
         return found
 
-    def fields(self, known: Mapping[str, _Read], where: str) -> dict[str, Any]:
-        """A map with the `known` keys."""
+    def fields(self, known: Mapping[str, _Read], where: str, *required: str) -> dict[str, Any]:
+        """A map with the `known` keys, and at least the `required` ones."""
         what = where[:-1] or "the body"
         if not self._next_is(0x80, 0x8F, 0xDE, 0xDF):
             raise InvalidRequest(f"{what} must be an object with {', '.join(sorted(known))}")
@@ -93,6 +88,9 @@ class _Reader:
             if key in found:
                 raise InvalidRequest(f"{where}{key}: the key {key!r} appears twice in one object")
             found[key] = known[key](f"{where}{key}")
+        for key in required:
+            if key not in found:
+                raise InvalidRequest(f"{what}: {key!r} is missing")
         return found
 
     def scalar(self, where: str) -> Any:
@@ -107,7 +105,7 @@ class _Reader:
         self._unpacker.skip()
         size = self._unpacker.tell() - start
         if size > self._value_bytes_max:
-            raise placed(where, event_too_large(self._value_bytes_max, size))
+            raise located(where, event_too_large(self._value_bytes_max, size))
         return msgpack.unpackb(self._body[start : start + size], max_ext_len=0)
 
     def items(self, read: _Read, where: str) -> list[Any]:
@@ -115,7 +113,7 @@ class _Reader:
         claimed = self.length(where)
         if claimed > self._events_left:
             asked = self._events_max - self._events_left + claimed
-            raise placed(where, too_many_events(self._events_max, asked))
+            raise located(where, too_many_events(self._events_max, asked))
         return [read(f"{where}[{i}].") for i in range(claimed)]
 
     def length(self, where: str) -> int:
@@ -127,26 +125,14 @@ class _Reader:
 
     def streams(self, where: str) -> list[StreamDraft]:
         known = {"stream": self.scalar, "expected_version": self.scalar, "events": self.events}
-        return self.items(lambda place: self.stream(known, place), where)
+        return self.items(lambda place: StreamDraft(**self.fields(known, place)), where)
 
-    def marks(self, where: str) -> list[MarkDraft]:
+    def marks(self, where: str) -> list[dict[str, Any]]:
         claimed = self.length(where)
         if claimed > MARKS_MAX:
-            raise placed(where, too_many_marks(claimed))
-        return [self.mark(f"{where}[{i}].") for i in range(claimed)]
-
-    def mark(self, where: str) -> MarkDraft:
-        found = self.fields(dict.fromkeys(("name", "position", "generation"), self.scalar), where)
-        for key in ("name", "position"):
-            if key not in found:
-                raise InvalidRequest(f"{where[:-1]}: {key!r} is missing")
-        return MarkDraft(found["name"], found["position"], found.get("generation", 0))
-
-    def stream(self, known: Mapping[str, _Read], where: str) -> StreamDraft:
-        found = self.fields(known, where)
-        return StreamDraft(
-            found.get("stream"), found.get("expected_version", "any"), found.get("events", ())
-        )
+            raise located(where, too_many_marks(claimed))
+        known = dict.fromkeys(("name", "position", "generation"), self.scalar)
+        return [self.fields(known, f"{where}[{i}].", "name", "position") for i in range(claimed)]
 
     def events(self, where: str) -> list[EventDraft]:
         found = self.items(self.event, where)
@@ -158,17 +144,10 @@ class _Reader:
         known: dict[str, _Read] = dict.fromkeys(names, self.scalar)
         if self._value_bytes_max:
             known["data"] = known["metadata"] = self.value
-        found = self.fields(known, where)
-        for key in ("type", "data"):
-            if key not in found:
-                raise InvalidRequest(f"{where[:-1]}: {key!r} is missing")
+        fields = self.fields(known, where, "type", "data")
         if self._value_bytes_max:
-            _values_as_text(found, where)
-        data = _content(found, "data", "encoding", where)
-        metadata = None
-        if found.get("metadata") is not None:
-            metadata = _content(found, "metadata", "metadata_encoding", where)
-        return EventDraft(found["type"], data, metadata, found.get("id"))
+            _values_as_text(fields, where)
+        return event_draft(fields, where, _content)
 
     def _next_is(self, low: int, high: int, other_low: int, other_high: int) -> bool:
         """Whether the next byte is in one of the two ranges."""
@@ -188,21 +167,17 @@ def _values_as_text(fields: dict[str, Any], where: str) -> None:
             fields[key], fields[encoding_key] = json_of(value, f"{where}{key}"), "json"
 
 
-def _content(fields: Mapping[str, Any], key: str, encoding_key: str, where: str) -> Content:
-    value, encoding = fields[key], content_encoding(fields.get(encoding_key), f"{where}{encoding_key}")
+def _content(value: Any, where: str, encoding_key: str, encoding: str | None) -> Content:
     if encoding == "base64":
-        if not isinstance(value, str):
-            raise InvalidRequest(f"{where}{key}: base64 must be a string")
-        return Content(value.encode(), BINARY, is_base64=True)
+        return from_base64(value.encode() if isinstance(value, str) else None, where)
     if not isinstance(value, bytes):
         raise InvalidRequest(
-            f'{where}{key}: in msgpack this must be bin: any bytes, or JSON text with "{encoding_key}": '
-            '"json"'
+            f'{where}: in msgpack this must be bin: any bytes, or JSON text with "{encoding_key}": "json"'
         )
     if encoding is None:
         return Content(value, BINARY)
     try:
         rawjson.check_json(value)
     except InvalidRequest as error:
-        raise InvalidRequest(f"{where}{key}: {error.message}") from error
-    return as_json(value)
+        raise InvalidRequest(f"{where}: {error.message}") from error
+    return Content(value)

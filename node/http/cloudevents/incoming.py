@@ -23,7 +23,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cluster.protocol.requests import AppendRequest, PartitionPage, ReadPartition
 from allsource.node.http import rawjson
-from allsource.node.http.appends import AppendDraft, Content, EventDraft, StreamDraft, as_json
+from allsource.node.http.appends import AppendDraft, Content, EventDraft, StreamDraft
 from allsource.node.http.bodies import UnsupportedBody, in_declared_charset
 from allsource.node.http.cloudevents.attributes import (
     BATCH,
@@ -36,7 +36,7 @@ from allsource.node.http.cloudevents.attributes import (
     to_metadata,
     value_of,
 )
-from allsource.node.http.json_bodies import base64_in
+from allsource.node.http.json_bodies import base64_content, json_content
 from allsource.storage.model.append import AppendPart
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import InvalidRequest
@@ -135,30 +135,22 @@ def _from_json(fields: dict[str, Any], where: str, stream: str | None) -> CloudE
     if data is not None and packed is not None:
         raise InvalidRequest(f"{where}data: cannot be combined with data_base64; send only one of them")
     if packed is not None:
-        content: Content | None = Content(base64_in(packed, f"{where}data_base64"), BINARY, True)
+        content: Content | None = base64_content(packed, f"{where}data_base64")
     elif data is not None:
-        content = _json(data, where)
+        content = json_content(data, f"{where}data")
     else:
         content = None
     return _draft(values, content, where, stream)
-
-
-def _json(data: bytes, where: str) -> Content:
-    try:
-        rawjson.check_depth(data)
-    except RecursionError as error:
-        raise InvalidRequest(f"{where}data: nested too deeply") from error
-    return as_json(data)
 
 
 def _draft(
     attributes: dict[str, Any], content: Content | None, where: str, stream: str | None
 ) -> CloudEventDraft:
     check_attributes(attributes, where)
-    metadata = as_json(to_metadata(attributes, where, has_data=content is not None))
+    metadata = Content(to_metadata(attributes, where, has_data=content is not None))
     subject = attributes.get("subject")
     id = event_id(stream or subject or "", attributes["source"], attributes["id"])
-    event = EventDraft(attributes["type"], content or as_json(b"null"), metadata, id)
+    event = EventDraft(attributes["type"], content or Content(b"null"), metadata, id)
     return CloudEventDraft(subject, event)
 
 
@@ -204,13 +196,13 @@ def _content(body: bytes, kind: str) -> Content:
     media = media.strip()
     if media.endswith(("/json", "+json")):
         try:
-            return as_json(rawjson.value_in(in_declared_charset(body, kind)))
+            return Content(rawjson.value_in(in_declared_charset(body, kind)))
         except InvalidRequest as error:
             raise InvalidRequest(f"the body must be {media}: {error.message}") from error
     is_utf8 = "charset" not in parameters or "utf-8" in parameters
     if is_utf8 and (media.startswith("text/") or media.endswith(("/xml", "+xml"))):
         try:
-            return as_json(json.dumps(body.decode(), ensure_ascii=False).encode())
+            return Content(json.dumps(body.decode(), ensure_ascii=False).encode())
         except UnicodeDecodeError:
             pass  # another encoding: store it as bytes
     return Content(body, BINARY)

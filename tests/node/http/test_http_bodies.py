@@ -172,7 +172,7 @@ def test_data_bytes_are_extracted_whatever_the_formatting(
     [draft] = json_bodies.one_stream(
         body.encode(errors="surrogatepass") if is_ascii else body.encode(), 9
     ).streams
-    assert draft.expected == 3
+    assert draft.expected_version == 3
     for (data, metadata), found in zip(contents, draft.events, strict=True):
         assert json.loads(found.data.raw) == data
         assert (json.loads(found.metadata.raw) if found.metadata else None) == metadata
