@@ -45,7 +45,7 @@ class ReplicaLag:
 
     def of(self, leaders: Sequence[str | None], is_up: Callable[[str], bool]) -> list[dict[str, int]]:
         """By partition, the lag of each replica for which it is known."""
-        found: list[dict[str, int]] = [{} if leader is None else {leader: 0} for leader in leaders]
+        lags: list[dict[str, int]] = [{} if leader is None else {leader: 0} for leader in leaders]
         for node, beats in self._beats.items():
             commits = self._commits_before(beats[0].at if is_up(node) else None)
             for line in beats[0].groups:
@@ -53,8 +53,8 @@ class ReplicaLag:
                 if leader is not None and leader != node and line.partition in commits.get(leader, ()):
                     # The uncommitted entries of a replica that follows another leader may be overwritten.
                     has = line.last if line.leader == leader else line.commit
-                    found[line.partition][node] = max(0, commits[leader][line.partition] - has)
-        return found
+                    lags[line.partition][node] = max(0, commits[leader][line.partition] - has)
+        return lags
 
     def _commits_before(self, at: int | None) -> dict[str, dict[int, int]]:
         """Each node's commit indexes in its last heartbeat before this time, or in its newest for None."""

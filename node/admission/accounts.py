@@ -60,12 +60,12 @@ class Accounts:
         if self._of_connection.get(connection) == name:
             return None
         self.disconnected(connection)
-        most = self.limits_of(name).connections
+        limit = self.limits_of(name).connections
         account = self._accounts.setdefault(name, _Account())
-        if most is not None and account.connections >= most:
+        if limit is not None and account.connections >= limit:
             self._refused("connections")
             return Overloaded(
-                f"user {name} has {account.connections} connections to this node, and may have {most}; "
+                f"user {name} has {account.connections} connections to this node, and may have {limit}; "
                 "close one, or use another node",
                 limit="connections",
                 retry_after_ms=CONNECT_AGAIN_MS,

@@ -67,11 +67,13 @@ def read_users(path: Path) -> Users:
 def users_in(text: str, faults: list[Fault]) -> Users:
     """Parse the text of a users file, adding errors to `faults`. Tokens are masked in the errors, which may
     be logged."""
-    found: list[Fault] = []
-    users = _users_in(text, found)
-    if found:
-        found += lookalikes(text)
-    faults += [Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in found]
+    own_faults: list[Fault] = []
+    users = _users_in(text, own_faults)
+    if own_faults:
+        own_faults += lookalikes(text)
+    faults += [
+        Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in own_faults
+    ]
     return users
 
 
@@ -110,8 +112,8 @@ class _Reader:
             tuple(self._tokens(keys.values.get("tokens"), f"{key}.tokens")),
             certificate is not None and self._boolean(certificate, f"{key}.certificate"),
             tuple(
-                self._grant(one, f"{key}.grants[{i}]")
-                for i, one in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
+                self._grant(grant, f"{key}.grants[{i}]")
+                for i, grant in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
             ),
             self._limits(keys.values.get("limits"), f"{key}.limits"),
         )
@@ -137,15 +139,15 @@ class _Reader:
         return item
 
     def _name(self, keys: Keys, key: str) -> str:
-        found = keys.values.get("name", Text(keys.line, None))
+        entry = keys.values.get("name", Text(keys.line, None))
         try:
-            name: str = Name().parse(_text(found))
+            name: str = Name().parse(_text(entry))
         except ValueError:
-            self._fault(found, f"{key}.name", Name().allowed)
+            self._fault(entry, f"{key}.name", Name().allowed)
             return ""
         if without_tokens(name) != name:  # names are printed and logged
-            self._fault(found, f"{key}.name", "a name that contains no token")
-        self._take(name, found, f"{key}.name")
+            self._fault(entry, f"{key}.name", "a name that contains no token")
+        self._take(name, entry, f"{key}.name")
         return name
 
     def _take(self, what: str, item: Item, key: str) -> None:
@@ -155,19 +157,19 @@ class _Reader:
         self._taken.setdefault(what, key)
 
     def _tokens(self, item: Item | None, key: str) -> Iterator[str]:
-        for i, one in enumerate(self.items(item, key)):
-            text = _text(one)
-            if found := _DIGEST.fullmatch(text):
-                self._take(found[1], one, f"{key}[{i}]")
-                yield found[1]
+        for i, token in enumerate(self.items(item, key)):
+            text = _text(token)
+            if digest := _DIGEST.fullmatch(text):
+                self._take(digest[1], token, f"{key}[{i}]")
+                yield digest[1]
             else:
                 what = "a token itself" if read_access_token(text) else "something else"
                 allowed = "sha256: and the 64 hexadecimal digits of a token's SHA-256"
                 message = f"found {what}; allowed: {allowed} (`allsource users` writes it)"
-                self._faults.append(Fault(one.line, f"{key}[{i}]", message))
+                self._faults.append(Fault(token.line, f"{key}[{i}]", message))
             if i == TOKENS_MAX:
                 message = f"has more than {TOKENS_MAX}; remove those that are no longer used"
-                self._faults.append(Fault(one.line, key, message))
+                self._faults.append(Fault(token.line, key, message))
 
     def _boolean(self, item: Item, key: str) -> bool:
         try:
@@ -195,42 +197,44 @@ class _Reader:
 
     def _roles(self, keys: Keys, key: str) -> frozenset[Role]:
         listed = keys.values.get("roles", Text(keys.line, None))
-        found: set[Role] = set()
-        for i, one in enumerate(self.items(listed, key)):
-            role = next((role for role in ROLES if role == _text(one).lower()), None)
+        roles: set[Role] = set()
+        for i, entry in enumerate(self.items(listed, key)):
+            role = next((role for role in ROLES if role == _text(entry).lower()), None)
             if role is None:
-                self._fault(one, f"{key}[{i}]", ", ".join(ROLES))
+                self._fault(entry, f"{key}[{i}]", ", ".join(ROLES))
             else:
-                found.add(role)
-        return frozenset(found)
+                roles.add(role)
+        return frozenset(roles)
 
     def _patterns(self, listed: Item | None, key: str) -> tuple[str, ...]:
-        found = []
-        for i, one in enumerate(self.items(listed, key)):
-            text = _text(one)
-            if _is_mistyped(one):
-                self._fault(one, f"{key}[{i}]", 'a name; if these characters belong to it, put it in "..."')
+        patterns = []
+        for i, entry in enumerate(self.items(listed, key)):
+            text = _text(entry)
+            if _is_mistyped(entry):
+                self._fault(
+                    entry, f"{key}[{i}]", 'a name; if these characters belong to it, put it in "..."'
+                )
             elif _is_pattern(text):
-                found.append(text)
+                patterns.append(text)
             else:
                 self._fault(
-                    one, f"{key}[{i}]", f"a name, or a prefix followed by *; it must not begin with {OWN}"
+                    entry, f"{key}[{i}]", f"a name, or a prefix followed by *; it must not begin with {OWN}"
                 )
         if isinstance(listed, Items) and not listed.items:  # it would cover everything
             message = "is empty; allowed: at least one. Leave the key out to cover everything"
             self._faults.append(Fault(listed.line, key, message))
-        return tuple(found)
+        return tuple(patterns)
 
     def _limits(self, item: Item | None, key: str) -> Limits:
-        found: dict[str, int] = {}
+        limits: dict[str, int] = {}
         keys = self._keys(item, key, tuple(LIMIT_KINDS)) if item is not None else None
-        for name, one in keys.values.items() if keys is not None else ():
+        for name, entry in keys.values.items() if keys is not None else ():
             if (kind := LIMIT_KINDS.get(name)) is not None:
                 try:
-                    found[name] = kind.parse(_text(one))
+                    limits[name] = kind.parse(_text(entry))
                 except ValueError:
-                    self._fault(one, f"{key}.{name}", kind.allowed)
-        return Limits(**found)
+                    self._fault(entry, f"{key}.{name}", kind.allowed)
+        return Limits(**limits)
 
     def _fault(self, item: Item, key: str, allowed: str) -> None:
         if len(self._faults) < FAULTS_MAX:

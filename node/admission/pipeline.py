@@ -225,15 +225,15 @@ def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, res
     """Record the `result` of a deletion: `done` or an error code. A check that passed is not recorded."""
     if command.expected == NEVER_MET and result == WrongExpectedVersion.code:
         return
-    facts: dict[str, object] = {"operation": command.operation, "stream": command.stream}
+    fields: dict[str, object] = {"operation": command.operation, "stream": command.stream}
     if command.operation == "truncate":
-        facts["before"] = command.before
+        fields["before"] = command.before
     elif command.operation == "delete":
-        facts["forever"] = command.forever
+        fields["forever"] = command.forever
     else:
         ranges = (str(low) if low == high else f"{low}-{high}" for low, high in command.versions)
-        facts["versions"] = ",".join(ranges) or "all"
-    audit.acted(who, address, f"{command.operation} {command.stream}", result, **facts)
+        fields["versions"] = ",".join(ranges) or "all"
+    audit.acted(who, address, f"{command.operation} {command.stream}", result, **fields)
 
 
 def _auditing(audit: Audit, who: str, address: str, request: AppendRequest, reply: Reply) -> Reply:

@@ -76,9 +76,9 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
         if any(map(_is_hidden, slices)):
             return outcome._replace(slices=tuple(map(_blank, slices)))
     elif isinstance(outcome, StreamsPage):
-        shown = tuple(info for info in outcome.streams if info.stream[:1] != OWN)
+        visible = tuple(info for info in outcome.streams if info.stream[:1] != OWN)
         next_after = _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == OWN else outcome.next_after
-        return outcome._replace(streams=shown, next_after=next_after)
+        return outcome._replace(streams=visible, next_after=next_after)
     elif isinstance(outcome, ClusterView):
         return ClusterView(_public_status(outcome.value))
     return outcome

@@ -100,13 +100,13 @@ class Users:
 
     def digests_of(self, user: str) -> Sequence[str]:
         """The digests of the user's tokens (`KnownUsers`)."""
-        found = self._by_name.get(user)
-        return found.tokens if found is not None else ()
+        known = self._by_name.get(user)
+        return known.tokens if known is not None else ()
 
     def is_certified(self, user: str) -> bool:
         """Whether a certificate authenticates as the user."""
-        found = self._by_name.get(user)
-        return found is not None and found.certificate
+        known = self._by_name.get(user)
+        return known is not None and known.certificate
 
     def keeps(self, before: User, credential: str) -> bool:
         """Whether the credential is still valid and its user still has all the rights of `before`."""
@@ -120,5 +120,5 @@ def changes(before: Users, after: Users) -> str:
     """Describe for the log what a new users file changes. Empty if nothing changed."""
     names = {user.name for user in before}, {user.name for user in after}
     changed = {name for name in names[0] & names[1] if before.named(name) != after.named(name)}
-    told = {"added": names[1] - names[0], "removed": names[0] - names[1], "changed": changed}
-    return "; ".join(f"{what} {', '.join(sorted(some))}" for what, some in told.items() if some)
+    users_by_change = {"added": names[1] - names[0], "removed": names[0] - names[1], "changed": changed}
+    return "; ".join(f"{what} {', '.join(sorted(some))}" for what, some in users_by_change.items() if some)

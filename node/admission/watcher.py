@@ -19,7 +19,7 @@ from allsource.node.admission.users import User, Users, changes
 from allsource.node.observe.audit import Audit
 from allsource.storage.concurrency.background import keep_running
 
-LOOK_S = 1.0
+POLL_S = 1.0
 """How often the node checks the file for changes."""
 SETTLE_S = 0.05
 """A file that stays unchanged this long after a read was not read in the middle of a write."""
@@ -37,10 +37,10 @@ class _Stamp(NamedTuple):
     def of(cls, path: Path) -> _Stamp | None:
         """None if there is no such file."""
         try:
-            found = path.stat()
+            stat = path.stat()
         except OSError:
             return None
-        return cls(found.st_ino, found.st_ctime_ns, found.st_size)
+        return cls(stat.st_ino, stat.st_ctime_ns, stat.st_size)
 
 
 _UNREAD = _Stamp(0, 0, 0)
@@ -91,7 +91,7 @@ class UsersWatcher:
     async def _poll_forever(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._reload_requested.wait()
             if self._reload_requested.is_set():
                 self._reload_requested.clear()
@@ -111,21 +111,21 @@ class UsersWatcher:
         stamp = _Stamp.of(self._path)
         if stamp == self._seen:
             return None
-        found: Users | ConfigFault
+        outcome: Users | ConfigFault
         try:
-            found = read_users(self._path)
+            outcome = read_users(self._path)
         except ConfigFault as fault:
-            found = fault
+            outcome = fault
         time.sleep(SETTLE_S)
         if _Stamp.of(self._path) != stamp:
             return None  # it is being written; the next poll reads it
         self._seen = stamp
-        if isinstance(found, ConfigFault):
-            raise found
-        return found
+        if isinstance(outcome, ConfigFault):
+            raise outcome
+        return outcome
 
     def _apply(self, after: Users) -> None:
         before, self.now = self.now, after
         self._audit.acted("", "", "reload users", "done", users=changes(before, after) or "as before")
-        for told in self.on_change:
-            told(before, after)
+        for callback in self.on_change:
+            callback(before, after)

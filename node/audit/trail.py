@@ -73,31 +73,31 @@ EVERY_S = 30.0
 
 
 class Record(NamedTuple):
-    """An audit event to be stored. `facts` holds the fields besides node and time, after `fitting`."""
+    """An audit event to be stored. `fields` holds the fields besides node and time, after `fitting`."""
 
     kind: str
     node: str
     at_us: int
-    facts: Mapping[str, object]
+    fields: Mapping[str, object]
     missing: int = 0
     """Earlier records that were dropped."""
 
     @property
     def is_deletion(self) -> bool:
         """Whether it records a truncation, deletion or erasure, or an attempt at one."""
-        return "operation" in self.facts and "stream" in self.facts
+        return "operation" in self.fields and "stream" in self.fields
 
     def event(self) -> NewEvent:
         """The event, with a new id."""
-        data = {"at": rfc3339(self.at_us), "node": self.node, **self.facts}
+        data = {"at": rfc3339(self.at_us), "node": self.node, **self.fields}
         if self.missing:
             data["missing"] = self.missing
         return NewEvent(self.kind, msgspec.json.encode(data))
 
 
-def fitting(facts: Mapping[str, object]) -> dict[str, object]:
+def fitting(fields: Mapping[str, object]) -> dict[str, object]:
     """The fields, with strings made printable and truncated to `TEXT_BYTES_MAX`."""
-    return {key: _cut(value) if isinstance(value, str) else value for key, value in facts.items()}
+    return {key: _cut(value) if isinstance(value, str) else value for key, value in fields.items()}
 
 
 def _cut(text: str) -> str:
@@ -139,10 +139,10 @@ class AuditTrail:
         self._left_out, self._held_up = LogBackoff(steady_us), LogBackoff(steady_us)
         self._tasks: list[asyncio.Task[None]] = []
 
-    def take(self, kind: str, facts: Mapping[str, object]) -> None:
+    def take(self, kind: str, fields: Mapping[str, object]) -> None:
         """Queue a record, or drop it if it exceeds a limit. Never blocks or raises."""
         self._unreported += 1
-        record = Record(kind, self._node_id, self._wall_us(), fitting(facts), self._missing)
+        record = Record(kind, self._node_id, self._wall_us(), fitting(fields), self._missing)
         is_unlimited = kind == DONE and record.is_deletion
         queue = self._deletions if is_unlimited else self._waiting
         limiter = self._limiters[kind, record.is_deletion]

@@ -111,11 +111,11 @@ class BackupRoutes:
         """Read committed log records of this node's replica of a partition."""
         query = Query(request)
         user = self._administrator(request)
-        found = self.backups.page(
+        log_page = self.backups.page(
             partition_in(request, self.partitions), query.number("from", 1), query.number("to", 1)
         )
         self._audit_read(user.name, request.remote or "")
-        return answer(msgspec.msgpack.encode(found), MSGPACK)
+        return answer(msgspec.msgpack.encode(log_page), MSGPACK)
 
     @Operation(
         "POST /v1/backup/done",

@@ -89,17 +89,17 @@ def body_bytes_max(limits: Limits) -> int:
     return limits.append_bytes_max + limits.append_bytes_max // 2
 
 
-async def read_body(request: web.Request, most: int) -> Body:
-    """Read a body of at most `most` bytes. Raises `UnsupportedBody`, `TooLarge`, `Overloaded`, or
+async def read_body(request: web.Request, bytes_max: int) -> Body:
+    """Read a body of at most `bytes_max` bytes. Raises `UnsupportedBody`, `TooLarge`, `Overloaded`, or
     `InvalidRequest` if the body is incomplete."""
     is_msgpack = _is_msgpack(request)
-    return Body(await read_bytes(request, most), is_msgpack, request.headers.get("Content-Type", ""))
+    return Body(await read_bytes(request, bytes_max), is_msgpack, request.headers.get("Content-Type", ""))
 
 
-async def read_object(request: web.Request, kind: type[_T], most: int) -> _T:
+async def read_object(request: web.Request, kind: type[_T], bytes_max: int) -> _T:
     """Like `read_body`, for an object of this type in which no key repeats."""
-    body = await read_body(request, most)
-    found = body.decoded(kind)
+    body = await read_body(request, bytes_max)
+    decoded = body.decoded(kind)
     try:  # msgspec keeps the last value of a repeated key
         if body.is_msgpack:
             pairs = msgpack.unpackb(body.data, object_pairs_hook=list)
@@ -109,27 +109,27 @@ async def read_object(request: web.Request, kind: type[_T], most: int) -> _T:
         raise InvalidRequest("the body is not valid for this route") from error
     if len(dict(pairs)) != len(pairs):
         raise InvalidRequest("the body has a key twice")
-    return found
+    return decoded
 
 
 _READ_AHEAD = web.RequestKey("body", bytes)
 
 
-async def read_ahead(request: web.Request, most: int) -> bytes:
+async def read_ahead(request: web.Request, bytes_max: int) -> bytes:
     """Read the body before the handler runs, and keep it for the handler."""
-    request[_READ_AHEAD] = body = await read_bytes(request, most)
+    request[_READ_AHEAD] = body = await read_bytes(request, bytes_max)
     return body
 
 
-async def read_bytes(request: web.Request, most: int) -> bytes:
+async def read_bytes(request: web.Request, bytes_max: int) -> bytes:
     """Like `read_body`, but leaves checking the content type to the caller."""
     ahead: bytes | None = request.get(_READ_AHEAD)
     if ahead is not None:
         return ahead
     _check_not_compressed(request)
     length = request.content_length or 0
-    if length > most:
-        raise _too_large(most, length)
+    if length > bytes_max:
+        raise _too_large(bytes_max, length)
     context = connection_context_of(request)
     if not context.room_for(length):
         raise Overloaded("this node has reached its memory limit for HTTP requests; try again later")
@@ -138,8 +138,8 @@ async def read_bytes(request: web.Request, most: int) -> bytes:
         while chunk := await request.content.readany():
             chunks.append(chunk)
             size += len(chunk)
-            if size > most:
-                raise _too_large(most, size)
+            if size > bytes_max:
+                raise _too_large(bytes_max, size)
     except (web.RequestPayloadError, ConnectionError):
         # The client disconnected mid-body or sent invalid chunks. It rarely sees this response.
         raise InvalidRequest("the body ended early, or its HTTP framing is invalid") from None
@@ -176,7 +176,9 @@ def _is_msgpack(request: web.Request) -> bool:
     )
 
 
-def _too_large(most: int, actual: int | None) -> TooLarge:
+def _too_large(bytes_max: int, actual: int | None) -> TooLarge:
     return TooLarge(
-        f"a body has at most {most} bytes on this node; split the append", limit=most, actual=actual
+        f"a body has at most {bytes_max} bytes on this node; split the append",
+        limit=bytes_max,
+        actual=actual,
     )

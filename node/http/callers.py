@@ -79,8 +79,8 @@ _ANYBODY = Caller(User("", grants=(Grant(frozenset(("ops",))),), is_superuser=Tr
 
 def caller_of(request: web.BaseRequest) -> Caller:
     """The caller of a request."""
-    found: Caller = request.get(_CALLER, _ANYBODY)
-    return found
+    caller: Caller = request.get(_CALLER, _ANYBODY)
+    return caller
 
 
 def administrator(
@@ -142,7 +142,7 @@ class Callers:
         self.users = users
         self.allows_anonymous = allows_anonymous
         self._accounts = accounts
-        self._client_secrets = [one.encode() for one in client_secrets if one]
+        self._client_secrets = [secret.encode() for secret in client_secrets if secret]
         self._secrets = secrets
         self._audit = audit
 

@@ -274,7 +274,7 @@ def _joined(component: _T | None) -> _T:
 
 
 async def _apply(controller: Controller, asked: ApplyMembers) -> ClusterMap:
-    members = [_member(one) for one in asked.members]
+    members = [_member(listed) for listed in asked.members]
     make = partial(changes.apply, wanted=members, replication_factor=asked.replication_factor)
     return await controller.change(make, asked.map_version)
 
@@ -311,24 +311,24 @@ async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
 
 def _affected_members(asked: msgspec.Struct) -> str:
     """The members that a change is about."""
-    listed = [one.id for one in asked.members] if isinstance(asked, ApplyMembers) else []
+    listed = [member.id for member in asked.members] if isinstance(asked, ApplyMembers) else []
     return ", ".join(listed) or getattr(asked, "node", "") or getattr(asked, "id", "")
 
 
-def _member(one: ListedMember, replica_id: str = "") -> Member:
+def _member(listed: ListedMember, replica_id: str = "") -> Member:
     """The member that a body describes, validated like a node in the config file."""
     for key, setting in fields_of(NodeSettings).items():
-        text = str(getattr(one, key, ""))
-        if text or (hasattr(one, key) and key != "zone"):
+        text = str(getattr(listed, key, ""))
+        if text or (hasattr(listed, key) and key != "zone"):
             try:
                 setting.kind.parse(text)
             except ValueError:
                 raise InvalidRequest(
                     f"{key}: found {text[:100]!r}; allowed: {setting.kind.allowed}"
                 ) from None
-    return Member(one.id, one.host, one.port, one.http_port, one.zone, replica_id)
+    return Member(listed.id, listed.host, listed.port, listed.http_port, listed.zone, replica_id)
 
 
-def _answer(request: web.Request, found: ClusterMap) -> web.Response:
-    value: dict[str, Any] = msgspec.to_builtins(found)
+def _answer(request: web.Request, cluster_map: ClusterMap) -> web.Response:
+    value: dict[str, Any] = msgspec.to_builtins(cluster_map)
     return respond(request, value)

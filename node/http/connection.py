@@ -293,7 +293,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         wait_s = TAKEN_S
         while self.transport is not None and self.transport.get_write_buffer_size() > WRITE_BUFFER_BYTES:
             await asyncio.sleep(wait_s)
-            wait_s = min(1.25 * wait_s, self._listener.timeouts.look_s)
+            wait_s = min(1.25 * wait_s, self._listener.timeouts.poll_s)
 
     def answered(self, *, is_last: bool) -> None:
         if self.transport is None:
@@ -352,5 +352,5 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         return response
 
 
-def _pieces(said: bytes) -> list[bytes]:
-    return [said[at : at + MESSAGES_BYTES] for at in range(0, len(said), MESSAGES_BYTES)]
+def _pieces(data: bytes) -> list[bytes]:
+    return [data[at : at + MESSAGES_BYTES] for at in range(0, len(data), MESSAGES_BYTES)]

@@ -32,12 +32,12 @@ class ClientErrorLog:
         self._log = log
         self._throttle = Throttle(QUIET_S, clock)
 
-    def client(self, event: str, **facts: object) -> None:
+    def client(self, event: str, **fields: object) -> None:
         """Log a client's misbehaviour. `event` must be one of a few fixed strings."""
         if times := self._throttle.count(event):
-            self._log.warning(event, **facts, **_suppressed(times))
+            self._log.warning(event, **fields, **_suppressed(times))
 
-    def defect(self, event: str, error: BaseException, **facts: object) -> None:
+    def defect(self, event: str, error: BaseException, **fields: object) -> None:
         """Log an unexpected exception with its type and location, but no values of variables."""
         if times := self._throttle.count(event):
             self._log.error(
@@ -45,7 +45,7 @@ class ClientErrorLog:
                 error=type(error).__name__,
                 reason=str(error)[:_REASON_MAX],
                 where=_where(error),
-                **facts,
+                **fields,
                 **_suppressed(times),
             )
 

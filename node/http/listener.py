@@ -74,7 +74,7 @@ class HttpListener:
         self._places_taken = 0
         self._loop = loop
         self._thread = ThreadPoolExecutor(1, "http-parser")
-        self._timer: TimerHandle | None = loop.call_later(limits.timeouts.look_s, self._look)
+        self._timer: TimerHandle | None = loop.call_later(limits.timeouts.poll_s, self._poll)
 
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
         """Call `run`, whose cost is proportional to `size`: on the loop when there is a time slice, or in
@@ -149,8 +149,8 @@ class HttpListener:
         self._waiting.pop(connection, None)
         self.release_slot()
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(self.timeouts.look_s, self._look)
+    def _poll(self) -> None:
+        self._timer = self._loop.call_later(self.timeouts.poll_s, self._poll)
         now = self._loop.time()
         for connection in tuple(self.connections):
             connection.look(now)

@@ -64,7 +64,7 @@ class _Reader:
     def whole(self, read: Callable[[], Any]) -> Any:
         """Call `read`, and raise `InvalidRequest` unless it consumes the whole body."""
         try:
-            found = read()
+            value = read()
         except msgpack.OutOfData as error:
             raise InvalidRequest("the body is not valid msgpack: it ends too early") from error
         except (ValueError, msgpack.UnpackException) as error:
@@ -72,26 +72,28 @@ class _Reader:
             raise InvalidRequest(f"the body is not valid msgpack: {what}") from error
         if self._unpacker.tell() != len(self._body):
             raise InvalidRequest("the body is not valid msgpack: extra data follows its value")
-        return found
+        return value
 
     def fields(self, known: Mapping[str, _Read], where: str, *required: str) -> dict[str, Any]:
         """A map with the `known` keys, and at least the `required` ones."""
         what = where[:-1] or "the body"
         if not self._next_is(0x80, 0x8F, 0xDE, 0xDF):
             raise InvalidRequest(f"{what} must be an object with {', '.join(sorted(known))}")
-        found: dict[str, Any] = {}
+        values: dict[str, Any] = {}
         for _ in range(self._unpacker.read_map_header()):
             key = self.scalar(f"a key of {what}")
             if key not in known:
-                shown = str(key)[:100]
-                raise InvalidRequest(f"{what}: unknown key {shown!r}; known are {', '.join(sorted(known))}")
-            if key in found:
+                excerpt = str(key)[:100]
+                raise InvalidRequest(
+                    f"{what}: unknown key {excerpt!r}; known are {', '.join(sorted(known))}"
+                )
+            if key in values:
                 raise InvalidRequest(f"{where}{key}: the key {key!r} appears twice in one object")
-            found[key] = known[key](f"{where}{key}")
+            values[key] = known[key](f"{where}{key}")
         for key in required:
-            if key not in found:
+            if key not in values:
                 raise InvalidRequest(f"{what}: {key!r} is missing")
-        return found
+        return values
 
     def scalar(self, where: str) -> Any:
         """Text, bytes, a number, true, false or nil."""
@@ -135,9 +137,9 @@ class _Reader:
         return [self.fields(known, f"{where}[{i}].", "name", "position") for i in range(claimed)]
 
     def events(self, where: str) -> list[EventDraft]:
-        found = self.items(self.event, where)
-        self._events_left -= len(found)
-        return found
+        drafts = self.items(self.event, where)
+        self._events_left -= len(drafts)
+        return drafts
 
     def event(self, where: str) -> EventDraft:
         names = ("id", "type", "data", "metadata", "encoding", "metadata_encoding")

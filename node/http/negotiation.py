@@ -48,11 +48,11 @@ def _header(request: web.BaseRequest, name: str) -> str:
 @lru_cache(maxsize=64)
 def _weights(header: str) -> dict[str, float]:
     """The weight of each element. Other parameters are ignored, and an invalid weight counts as 1."""
-    found: dict[str, float] = {}
+    weights: dict[str, float] = {}
     for element in _QUOTED.sub('""', header.lower()).split(","):
         name, weight = element.partition(";")[0].strip(), _WEIGHT.search(element)
-        found[name] = max(found.get(name, 0.0), min(1.0, float(weight[1])) if weight else 1.0)
-    return found
+        weights[name] = max(weights.get(name, 0.0), min(1.0, float(weight[1])) if weight else 1.0)
+    return weights
 
 
 @lru_cache(maxsize=64)
@@ -66,7 +66,7 @@ def _preferred(accept: str, offers: tuple[str, ...]) -> str | None:
 
     def weight(offer: str) -> float | None:
         ranges = (offer, f"{offer.partition('/')[0]}/*", "*/*")
-        return next((weights[one] for one in ranges if one in weights), None)
+        return next((weights[media_range] for media_range in ranges if media_range in weights), None)
 
     named = [offer for offer in (*offers[1:], default) if offer in weights]
     best = max([*named, *offers], key=lambda offer: weight(offer) or 0)

@@ -40,7 +40,7 @@ class Proxies:
     def __init__(self, trusted: Iterable[str] = ()) -> None:
         trusted = tuple(trusted)
         self._any = "*" in trusted
-        self._networks = [ipaddress.ip_network(one) for one in trusted if one != "*"]
+        self._networks = [ipaddress.ip_network(network) for network in trusted if network != "*"]
         self._trusts = lru_cache(maxsize=256)(self._is_trusted)
 
     def forwarded(self, request: web.BaseRequest) -> Forwarded:
@@ -63,10 +63,10 @@ class Proxies:
 
 def _values(request: web.BaseRequest, header: str, parameter: str = "") -> list[str]:
     """The elements of a header, followed by the values of a parameter of `Forwarded`."""
-    found = [one.strip() for line in request.headers.getall(header, ()) for one in line.split(",")]
+    values = [value.strip() for line in request.headers.getall(header, ()) for value in line.split(",")]
     if parameter:
-        found += [element.get(parameter, "") for element in request.forwarded]
-    return [one for one in found if one]
+        values += [element.get(parameter, "") for element in request.forwarded]
+    return [value for value in values if value]
 
 
 def _prefix(parts: Iterable[str]) -> str:

@@ -227,12 +227,12 @@ class Query:
 
     def types(self, name: str) -> tuple[str, ...]:
         """The event types that a parameter names, which may be given several times."""
-        found = tuple(self._values.getall(name, ()))
-        if len(found) > TYPES_MAX:
+        types = tuple(self._values.getall(name, ()))
+        if len(types) > TYPES_MAX:
             raise InvalidRequest(f"query parameter {name!r} may be given at most {TYPES_MAX} times")
-        for one in found:
-            check_event_type(one)
-        return found
+        for event_type in types:
+            check_event_type(event_type)
+        return types
 
     def timeout_ms(self, limits: Limits) -> int:
         """How long the caller waits: `timeout=` or `X-Request-Timeout:`, as `1500ms`, `2s` or `1500`."""
@@ -245,9 +245,9 @@ def milliseconds(text: str) -> int:
     """Parse a timeout. Raises `InvalidRequest`."""
     match = _DURATION.fullmatch(text)
     if match:
-        found = int(match[1]) * (1000 if match[2] == "s" else 1)
-        if found <= TIMEOUT_MS_MAX:
-            return found
+        timeout_ms = int(match[1]) * (1000 if match[2] == "s" else 1)
+        if timeout_ms <= TIMEOUT_MS_MAX:
+            return timeout_ms
     raise InvalidRequest(
         f"a timeout must be 1ms to {TIMEOUT_MS_MAX // 1000}s, like 1500ms or 2s, not {text!r}"
     )

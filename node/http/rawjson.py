@@ -70,7 +70,7 @@ class _ItemBudget(threading.local):
     """How many more items the current thread's decoding may create."""
 
     left = 0
-    most = 0
+    limit = 0
 
 
 _item_budget = _ItemBudget()
@@ -83,7 +83,7 @@ class Item(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     def __post_init__(self) -> None:
         _item_budget.left -= 1
         if _item_budget.left < 0:
-            raise too_many_events(_item_budget.most, _item_budget.most + 1)
+            raise too_many_events(_item_budget.limit, _item_budget.limit + 1)
 
 
 class OpenItem(Item, forbid_unknown_fields=False):
@@ -121,21 +121,21 @@ def members(text: bytes) -> dict[str, bytes]:
     duplicate key. Unlike `decode`, it takes any number of keys, and leaves `check_depth` to the caller."""
     check_utf8(text)
     try:
-        found, plain = _decode(text, _members)
+        values, plain = _decode(text, _members)
     except RecursionError as error:
         raise InvalidRequest("the JSON value is nested too deeply") from error
     except msgspec.DecodeError as error:
         raise InvalidRequest(f"not valid JSON: {error}") from error
-    if _encode(found) == text:  # compact, so no duplicate key was dropped
-        return {name: bytes(value) for name, value in found.items()}
+    if _encode(values) == text:  # compact, so no duplicate key was dropped
+        return {name: bytes(value) for name, value in values.items()}
     written: dict[str, bytes] = {}
     match = _OBJECT.match(plain, plain.index(b"{"))
     assert match is not None
     while (key := match[1]) is not None:
         name, start = _name(key), match.end()
-        end = start + len(found[name])
+        end = start + len(values[name])
         following = _NEXT_KEY.match(plain, end)
-        if name in written or following is None or plain[start:end] != bytes(found[name]):
+        if name in written or following is None or plain[start:end] != bytes(values[name]):
             raise _twice(name or '""')
         written[name], match = text[start:end], following
     return written
@@ -145,23 +145,23 @@ def decode(text: bytes, shape: type[_T], items_max: int) -> dict[str, Any]:
     """Decode an object by `shape`: structs become dictionaries, lists stay lists, and each `Raw` becomes
     bytes. Raises `InvalidRequest` with the location, or `TooLarge` for more than `items_max` `Item`s."""
     text = in_utf8(text)
-    found, plain = _shaped(text, shape, items_max)
-    return _Walk(text, plain).tree(found)
+    struct, plain = _shaped(text, shape, items_max)
+    return _Walk(text, plain).tree(struct)
 
 
 def decode_each(text: bytes, shape: type[Item], items_max: int) -> Iterator[dict[str, Any]]:
     """Decode a list and yield its objects as `decode` would return them, so that only one dictionary exists
     at a time."""
     text = in_utf8(text)
-    found, plain = _shaped(text, list[shape], items_max)  # type: ignore[valid-type]
-    return _Walk(text, plain).items(found)
+    items, plain = _shaped(text, list[shape], items_max)  # type: ignore[valid-type]
+    return _Walk(text, plain).items(items)
 
 
 def _shaped(text: bytes, shape: Any, items_max: int) -> tuple[Any, bytes]:
     """The decoded value, and the text that msgspec was given."""
     check_utf8(text)
     try:
-        _item_budget.most = items_max
+        _item_budget.limit = items_max
         return _decode(text, _decoder(shape))
     except RecursionError as error:
         raise InvalidRequest("the JSON body is nested too deeply") from error
@@ -198,7 +198,7 @@ def _decoder(shape: Any) -> Any:
 def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
     """The decoded value, and the text that the decoder was given."""
     try:
-        _item_budget.left = _item_budget.most
+        _item_budget.left = _item_budget.limit
         return decoder(text), text
     except msgspec.ValidationError:
         raise
@@ -206,7 +206,7 @@ def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
         plain = _without_surrogates(text)
         if plain is None:
             raise
-        _item_budget.left = _item_budget.most
+        _item_budget.left = _item_budget.limit
         return decoder(plain), plain
 
 
@@ -262,33 +262,33 @@ class _Walk:
         return self._each(top, "")
 
     def _object(self, struct: msgspec.Struct, where: str) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        fields: dict[str, Any] = {}
         plain = self._plain
         match = _in_step(_OBJECT.match(plain, self._at), where)
         while (key := match[1]) is not None:  # the closing brace has none
             name = _name(key)
-            if name in found:
+            if name in fields:
                 raise _twice(f"{where}{name}")
             start = match.end()
             value = getattr(struct, name) if name in struct.__struct_fields__ else _OTHER
             if value is _OTHER:
-                found[name] = self._scalar(start, f"{where}{name}", len(found))
-                end = start + len(found[name])
+                fields[name] = self._scalar(start, f"{where}{name}", len(fields))
+                end = start + len(fields[name])
             elif type(value) is msgspec.Raw:
                 raw = bytes(value)
                 end = start + len(raw)
                 if not plain.startswith(raw, start):
                     raise _twice(f"{where}{name}")
-                found[name] = raw if self._is_plain else self._text[start:end]
+                fields[name] = raw if self._is_plain else self._text[start:end]
             elif type(value) is list:
                 self._at = start
-                found[name] = self._list(value, f"{where}{name}")
+                fields[name] = self._list(value, f"{where}{name}")
                 end = self._at
             else:  # a duplicate key replaced this object with one that lacks the key
                 raise _twice(f"{where}{name}")
             match = _in_step(_NEXT_KEY.match(plain, end), where)
         self._at = match.end()
-        return found
+        return fields
 
     def _scalar(self, start: int, where: str, before: int) -> bytes:
         """The value of an unknown key of an `OpenItem`. `before` counts the preceding keys."""

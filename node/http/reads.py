@@ -187,7 +187,7 @@ class Reads(ServiceRoutes):
         ends = clock() + query.timeout_ms(self.limits) / 1000
         while questions := merged.questions():
             left_ms = max(1, int(1000 * (ends - clock())))
-            asked = (self.call(request, one, StreamsPage, left_ms) for one in questions)
+            asked = (self.call(request, question, StreamsPage, left_ms) for question in questions)
             merged.answered(await asyncio.gather(*asked))
         return respond(request, responses.stream_list(merged.streams, first.limit))
 

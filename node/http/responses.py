@@ -114,17 +114,17 @@ def link_header(request: web.BaseRequest, form: str, next_from: int) -> dict[str
     return {"Link": f'<?{query}>; rel="next"'}
 
 
-def _page(form: str, facts: Mapping[str, Any], events: list[Event]) -> bytes:
+def _page(form: str, fields: Mapping[str, Any], events: list[Event]) -> bytes:
     if form == CLOUD_EVENTS:
         return batch(events)
     if form == MSGPACK:
-        return _pack({**facts, "events": list(map(_event_map, events))})
+        return _pack({**fields, "events": list(map(_event_map, events))})
     if form == _MSGPACK_OF_VALUES:
         try:
-            return _pack({**facts, "events": [_with_values(_event_map(event)) for event in events]})
+            return _pack({**fields, "events": [_with_values(_event_map(event)) for event in events]})
         except (ValueError, OverflowError, RecursionError):  # msgpack has no integers beyond 64 bits
-            return _page(MSGPACK, facts, events)
-    head = json.dumps(facts, separators=(",", ":"), ensure_ascii=False).encode()
+            return _page(MSGPACK, fields, events)
+    head = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
     return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
 
 
@@ -177,25 +177,25 @@ def stream_list(streams: Sequence[StreamInfo], limit: int) -> StreamList:
 
 def stream_page(form: str, page: StreamPage, asked: ReadStream) -> bytes:
     """The body for a page of a stream. `next_from` is null on the last page."""
-    facts = {
+    fields = {
         "stream": page.stream,
         "partition": page.partition,
         "first_version": page.first_version,
         "current_version": page.current_version,
         **_continuation(page),
     }
-    return _page(form, facts, _wanted(page, asked))
+    return _page(form, fields, _wanted(page, asked))
 
 
 def tag_page(form: str, page: TagPage, asked: ReadTag) -> bytes:
     """The body for a page of a tag."""
-    facts = {
+    fields = {
         "tag": page.tag,
         "partition": page.partition,
         "last_number": page.last_number,
         **_continuation(page),
     }
-    return _page(form, facts, _wanted(page, asked))
+    return _page(form, fields, _wanted(page, asked))
 
 
 def _continuation(page: StreamPage | PartitionPage | TagPage) -> dict[str, int | None]:
@@ -223,12 +223,12 @@ def mark(state: MarkState) -> MarkFacts:
 
 def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> bytes:
     """The body for a page of a partition."""
-    facts = {
+    fields = {
         "partition": page.partition,
         "last_position": page.last_position,
         **_continuation(page),
     }
-    return _page(form, facts, _wanted(page, asked))
+    return _page(form, fields, _wanted(page, asked))
 
 
 def event_json(event: Event) -> bytes:
@@ -262,7 +262,7 @@ def _base64(raw: bytes) -> bytes:
 
 def _event_map(event: Event) -> dict[str, Any]:
     """One event for msgpack: data and metadata are bin, and `encoding` says which of them are JSON text."""
-    found: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "id": str(event.uuid),
         "stream": event.stream,
         "version": event.version,
@@ -274,14 +274,14 @@ def _event_map(event: Event) -> dict[str, Any]:
         "metadata": event.metadata or None,
     }
     if event.tag_number:
-        found["tag"], found["tag_number"] = tag_of(event.stream), event.tag_number
+        fields["tag"], fields["tag_number"] = tag_of(event.stream), event.tag_number
     if event.erased:
-        found["data"], found["erased"] = None, True
+        fields["data"], fields["erased"] = None, True
     elif event.encoding != BINARY and is_json(event.data):
-        found["encoding"] = "json"
+        fields["encoding"] = "json"
     if event.metadata and is_json(event.metadata):
-        found["metadata_encoding"] = "json"
-    return found
+        fields["metadata_encoding"] = "json"
+    return fields
 
 
 def _with_values(event: dict[str, Any]) -> dict[str, Any]:

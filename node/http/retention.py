@@ -244,34 +244,34 @@ class RetentionRoutes(ServiceRoutes):
             raise refusal
         under = tuple(prefixes)
         async with self.previewing:
-            found = await node.preview(new.policies, under)
-        is_partial = len(found) < self.partitions
+            by_partition = await node.preview(new.policies, under)
+        is_partial = len(by_partition) < self.partitions
         has_size = any(policy.size and policy.prefix.startswith(under) for policy in new.policies)
         more: dict[str, Any] = {}
         if is_local:
             more["by_partition"] = [
                 {"partition": partition, "effects": [one._asdict() for one in effects]}
-                for partition, effects in sorted(found.items())
+                for partition, effects in sorted(by_partition.items())
             ]
         elif is_partial:
-            failures = await self._add_peers(request, new, found)
-            if len(found) < self.partitions or (failures and has_size):
-                raise _incomplete(sorted(set(range(self.partitions)) - found.keys()), failures)
+            failures = await self._add_peers(request, new, by_partition)
+            if len(by_partition) < self.partitions or (failures and has_size):
+                raise _incomplete(sorted(set(range(self.partitions)) - by_partition.keys()), failures)
         sums = {policy.prefix: Effect(policy.prefix) for policy in new.policies if policy.prefix in under}
-        for effect in chain.from_iterable(found.values()):
+        for effect in chain.from_iterable(by_partition.values()):
             sums[effect.prefix] = sums.get(effect.prefix, Effect(effect.prefix)).plus(effect)
         return {
             "effects": [one._asdict() for one in sums.values()],
-            "partitions_examined": len(found),
+            "partitions_examined": len(by_partition),
             "is_upper_bound": is_partial and has_size and not is_local,
             "warnings": scope_warnings(new.policies, prefixes),
             **more,
         }
 
     async def _add_peers(
-        self, request: web.Request, new: StoredPolicies, found: dict[int, list[Effect]]
+        self, request: web.Request, new: StoredPolicies, by_partition: dict[int, list[Effect]]
     ) -> list[str]:
-        """Merge the peers' previews into `found`, and return their failures."""
+        """Merge the peers' previews into `by_partition`, and return their failures."""
         if self.peers is None:
             return []
         body = encode_policies(new.policies) if request.method == "PUT" else b""
@@ -279,9 +279,12 @@ class RetentionRoutes(ServiceRoutes):
         responses, failures = await self.peers.ask(request.method, target, body, f'"{new.version}"')
         for response in responses:
             for part in msgspec.json.decode(response, type=_PeerPreview).by_partition:
-                every = [*found.get(part["partition"], ()), *(Effect(**one) for one in part["effects"])]
-                every.sort(key=lambda one: (one.events, one.held))
-                found[part["partition"]] = list({one.prefix: one for one in every}.values())
+                every = [
+                    *by_partition.get(part["partition"], ()),
+                    *(Effect(**effect) for effect in part["effects"]),
+                ]
+                every.sort(key=lambda effect: (effect.events, effect.held))
+                by_partition[part["partition"]] = list({effect.prefix: effect for effect in every}.values())
         return failures
 
 

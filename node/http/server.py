@@ -65,7 +65,7 @@ class HttpServer:
     def connections(self) -> Sequence[HttpConnection]:
         """The open connections."""
         open_ones = self._http_listener.connections if self._http_listener is not None else ()
-        return tuple(one for one in open_ones if isinstance(one, HttpConnection))
+        return tuple(connection for connection in open_ones if isinstance(connection, HttpConnection))
 
     @property
     def held_bytes(self) -> int:

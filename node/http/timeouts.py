@@ -33,7 +33,7 @@ class Timeouts(NamedTuple):
     bytes_per_s: int = 16 << 10
     """The minimum rate of a body or response in each window. A slow mobile network reaches it."""
     closing_s: float = 10.0
-    look_s: float = 1.0
+    poll_s: float = 1.0
     """How often connections are checked. Less than a window."""
 
 

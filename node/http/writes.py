@@ -329,15 +329,15 @@ class Writes(ServiceRoutes):
     ) -> AppendRequest:
         """Read the append in the body: to `stream` if the URL names one, else to several. `expected` is the
         URL's expected version, for CloudEvents, which have no field for it."""
-        limits, most = self.limits, body_bytes_max(self.limits)
+        limits, bytes_max = self.limits, body_bytes_max(self.limits)
         events_max = limits.append_events_max
         read: Callable[[], AppendDraft]
         if mode := mode_of(request.headers):
-            data, headers = await read_bytes(request, most), tuple(request.headers.items())
+            data, headers = await read_bytes(request, bytes_max), tuple(request.headers.items())
             read = partial(append_in, mode, headers, data, events_max, stream, expected)
             effort = EFFORT * len(data)
         elif expected is None:
-            body = await read_body(request, most)
+            body = await read_body(request, bytes_max)
             bodies = msgpack_bodies if body.is_msgpack else json_bodies
             reader = bodies.one_stream if stream is not None else bodies.several_streams
             read, effort = lambda: reader(body.text(), events_max), len(body.data)

@@ -45,9 +45,9 @@ class Audit:
         self._keep = keep
         self._rejections = Throttle(QUIET_S, clock)
 
-    def acted(self, who: str, address: str, what: str, result: str, **facts: object) -> None:
+    def acted(self, who: str, address: str, what: str, result: str, **fields: object) -> None:
         """Record an administrative action or an attempt at one. `result` is `done` or the failure."""
-        record = {"who": who or NOBODY, "address": address, "what": what, "result": result, **facts}
+        record = {"who": who or NOBODY, "address": address, "what": what, "result": result, **fields}
         self._log.info("audit", **record)
         self._keep(DONE if result == "done" else FAILED, record)
 

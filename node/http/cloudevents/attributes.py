@@ -90,19 +90,19 @@ SCHEMA: Schema = {
 _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def check_attributes(found: Mapping[str, Any], where: str) -> None:
+def check_attributes(attributes: Mapping[str, Any], where: str) -> None:
     """Raise `InvalidRequest` unless these are valid CloudEvent attributes. `where` prefixes each
     message."""
     for name in REQUIRED:
-        if not found.get(name):
+        if not attributes.get(name):
             raise InvalidRequest(
                 f"{where}{name}: a CloudEvent requires this attribute, and it must not be empty"
             )
-    if found["specversion"] != SPECVERSION:
+    if attributes["specversion"] != SPECVERSION:
         raise InvalidRequest(
-            f'{where}specversion: must be "{SPECVERSION}", not {shown(found["specversion"])}'
+            f'{where}specversion: must be "{SPECVERSION}", not {shown(attributes["specversion"])}'
         )
-    for name, value in found.items():
+    for name, value in attributes.items():
         if not _NAME.fullmatch(name) or name == NO_DATA:
             raise InvalidRequest(
                 f"{where}{name[:40]}: an attribute's name must consist of lower-case letters and digits, "
@@ -115,9 +115,9 @@ def check_attributes(found: Mapping[str, Any], where: str) -> None:
             )
         if name in _TEXTS and (not isinstance(value, str) or not value):
             raise InvalidRequest(f"{where}{name}: must be a non-empty string, not {shown(value)}")
-    if "time" in found and not is_time(found["time"]):
+    if "time" in attributes and not is_time(attributes["time"]):
         raise InvalidRequest(
-            f"{where}time: must be like 2026-01-31T12:00:00Z (RFC 3339), not {shown(found['time'])}"
+            f"{where}time: must be like 2026-01-31T12:00:00Z (RFC 3339), not {shown(attributes['time'])}"
         )
 
 
@@ -182,12 +182,14 @@ def from_metadata(metadata: bytes) -> tuple[dict[str, Attribute], bool]:
         members = _members(metadata)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return {}, True
-    found = {}
+    attributes = {}
     for name, raw in members.items():
         if _NAME.fullmatch(name) and name != NO_DATA and _is_value(value := value_of(bytes(raw))):
-            found[name] = value
-    is_one = found.get("specversion") == SPECVERSION and bool(found.get("id") and found.get("source"))
-    return found, not (is_one and bytes(members.get(NO_DATA, b"")) == b"null")
+            attributes[name] = value
+    is_one = attributes.get("specversion") == SPECVERSION and bool(
+        attributes.get("id") and attributes.get("source")
+    )
+    return attributes, not (is_one and bytes(members.get(NO_DATA, b"")) == b"null")
 
 
 def value_of(raw: bytes) -> Any:

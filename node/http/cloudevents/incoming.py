@@ -115,7 +115,7 @@ def append_in(
     version = "any" if expected is None else expected
     events = cloud_events(mode, headers, body, events_max, stream)
     if stream is not None:
-        return AppendDraft([StreamDraft(None, version, [one.event for one in events])])
+        return AppendDraft([StreamDraft(None, version, [draft.event for draft in events])])
     by_subject: dict[str, list[EventDraft]] = {}
     for number, (subject, event) in enumerate(events):
         if subject is None:
@@ -123,7 +123,7 @@ def append_in(
                 f"[{number}].subject: is missing; on this route it names the event's stream"
             )
         by_subject.setdefault(subject, []).append(event)
-    return AppendDraft([StreamDraft(subject, version, found) for subject, found in by_subject.items()])
+    return AppendDraft([StreamDraft(subject, version, drafts) for subject, drafts in by_subject.items()])
 
 
 # -- structured

@@ -89,10 +89,10 @@ def _arrived_as_cloud_event(event: Event, attributes: dict[str, Attribute]) -> b
 def _generated(event: Event, entries: dict[str, Attribute], *, is_json_data: bool) -> dict[str, Attribute]:
     """The attributes for an event that did not arrive as a CloudEvent, from the entries of its metadata.
     Unless these identify a CloudEvent, its source is its stream's path."""
-    found = {name: value for name, value in entries.items() if _is_valid(name, value)}
-    if found.get("specversion") != SPECVERSION or "id" not in found or "source" not in found:
+    attributes = {name: value for name, value in entries.items() if _is_valid(name, value)}
+    if attributes.get("specversion") != SPECVERSION or "id" not in attributes or "source" not in attributes:
         name = quote(event.stream, safe="")
-        found |= {
+        attributes |= {
             "specversion": SPECVERSION,
             "id": str(UUID(bytes=event.id)),
             "source": f"/v1/streams/-?id={name}" if name in DOT_SEGMENTS else f"/v1/streams/{name}",
@@ -100,12 +100,12 @@ def _generated(event: Event, entries: dict[str, Attribute], *, is_json_data: boo
             "time": rfc3339(event.timestamp_us),
         }
         if is_json_data:
-            found["datacontenttype"] = "application/json"
-    elif is_json_data and "datacontenttype" in found and not event.data.lstrip().startswith(b'"'):
-        media = str(found["datacontenttype"]).partition(";")[0].strip().lower()
+            attributes["datacontenttype"] = "application/json"
+    elif is_json_data and "datacontenttype" in attributes and not event.data.lstrip().startswith(b'"'):
+        media = str(attributes["datacontenttype"]).partition(";")[0].strip().lower()
         if not media.endswith(("/json", "+json")):  # the data of other types must be a string
-            found["datacontenttype"] = "application/json"
-    return found
+            attributes["datacontenttype"] = "application/json"
+    return attributes
 
 
 def _is_valid(name: str, value: Attribute) -> bool:

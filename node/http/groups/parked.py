@@ -49,16 +49,16 @@ class ParkedIndex:
     async def counts(self, store: ServiceStore, group: str) -> list[int]:
         """The number of parked events in each partition."""
         streams = _streams_of(group, store.partition_count)
-        return list(map(len, await asyncio.gather(*[self._parked(store, one) for one in streams])))
+        return list(map(len, await asyncio.gather(*[self._parked(store, stream) for stream in streams])))
 
     async def page(
         self, store: ServiceStore, group: str, after: tuple[int, int], limit: int
     ) -> list[ParkedEvent]:
         """The first `limit` parked events after a partition and position, in that order."""
         streams = _streams_of(group, store.partition_count)
-        found = await asyncio.gather(*[self._parked(store, one) for one in streams])
+        by_partition = await asyncio.gather(*[self._parked(store, one) for one in streams])
         links: list[tuple[str, int]] = []
-        for partition, parked in enumerate(found):
+        for partition, parked in enumerate(by_partition):
             later = (position for position in parked if (partition, position) > after)
             links += [
                 (streams[partition], parked[one]) for one in heapq.nsmallest(limit - len(links), later)

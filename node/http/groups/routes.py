@@ -102,11 +102,11 @@ class GroupRoutes(ServiceRoutes):
             _summary(await _control(store, name).state(), await self.parked.counts(store, name))
             for name in names[:limit]
         ]
-        found: shapes.GroupList = {
+        body: shapes.GroupList = {
             "next_after": names[limit - 1] if names[limit:] else None,
             "groups": groups,
         }
-        return _respond(request, found)
+        return _respond(request, body)
 
     @Operation(
         "GET /v1/groups/{name}",
@@ -143,11 +143,11 @@ class GroupRoutes(ServiceRoutes):
         group = await _existing(store, group_in(request))
         events = await self.parked.page(store, group.name, after, limit + 1)
         last = events[limit - 1] if events[limit:] else None
-        found = {
+        body = {
             "next_after": last and f"{last.partition}:{last.position}",
             "events": [event._asdict() for event in events[:limit]],
         }
-        return _respond(request, found)
+        return _respond(request, body)
 
     @Operation(
         "POST /v1/groups/{name}/pause",
@@ -319,14 +319,14 @@ def _summary(state: GroupState, parked: list[int]) -> shapes.GroupSummary:
 def _details(state: GroupState, parked: list[int]) -> shapes.GroupDetails:
     partitions: list[shapes.GroupProgress] = [
         {
-            "partition": one.partition,
-            "member": one.member or None,
-            "position": one.position,
-            "newest": one.newest,
-            "lag": one.lag,
-            "parked": parked[one.partition],
+            "partition": progress.partition,
+            "member": progress.member or None,
+            "position": progress.position,
+            "newest": progress.newest,
+            "lag": progress.lag,
+            "parked": parked[progress.partition],
         }
-        for one in state.partitions
+        for progress in state.partitions
     ]
     return {
         **_summary(state, parked),
@@ -351,15 +351,15 @@ async def _visible_groups(
     """The first `limit` groups with this prefix that sort after `after`. Raises `AccessDenied` for a user
     who may see no group at all."""
     prefixes, granted = _sources(user, prefix)
-    found: list[str] = []
+    groups: list[str] = []
     while True:
-        wanted = limit - len(found)
-        listed = [name for one in prefixes for name in await _listed(store, one, after, wanted)]
+        wanted = limit - len(groups)
+        listed = [name for beginning in prefixes for name in await _listed(store, beginning, after, wanted)]
         names = sorted({*listed, *(name for name in granted if name > after)})[:wanted]
         types = await asyncio.gather(*[newest_type(store, name) for name in names])
-        found += [name for name, newest in zip(names, types, strict=True) if group_exists(newest)]
-        if len(names) < wanted or len(found) == limit:
-            return found
+        groups += [name for name, newest in zip(names, types, strict=True) if group_exists(newest)]
+        if len(names) < wanted or len(groups) == limit:
+            return groups
         after = names[-1]
 
 
@@ -369,9 +369,9 @@ def _sources(user: User, prefix: str) -> tuple[list[str], list[str]]:
     if user.is_superuser or user.has("ops") or consume.covers_all(prefix) or consume.is_empty:
         prefixes = [prefix]
     else:
-        prefixes = [one for one in consume.beginnings if one.startswith(prefix)]
-    names = [one for one in consume.whole if one.startswith(prefix) and _is_name(one)]
-    return [one for one in prefixes if "/" not in one], names
+        prefixes = [name for name in consume.beginnings if name.startswith(prefix)]
+    names = [name for name in consume.whole if name.startswith(prefix) and _is_name(name)]
+    return [name for name in prefixes if "/" not in name], names
 
 
 async def _listed(store: ServiceStore, prefix: str, after: str, limit: int) -> list[str]:
@@ -381,7 +381,9 @@ async def _listed(store: ServiceStore, prefix: str, after: str, limit: int) -> l
     while True:
         merged = MergedStreams(first, range(store.partition_count))
         while questions := merged.questions():
-            merged.answered(await asyncio.gather(*[store.ask(one, StreamsPage) for one in questions]))
+            merged.answered(
+                await asyncio.gather(*[store.ask(question, StreamsPage) for question in questions])
+            )
         names += filter(_is_name, [group_of_stream(info.stream) for info in merged.streams])
         if len(names) >= limit or len(merged.streams) < first.limit:
             return names

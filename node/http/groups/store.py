@@ -159,11 +159,11 @@ class ServiceStore:
         """The stream's events, up to the version that it had at the first page."""
         limit, end = min(page, PAGE_EVENTS), 0
         while True:
-            found = await self.read_stream(
+            current = await self.read_stream(
                 stream, from_version=from_version, limit=limit, backward=backward, types=types
             )
-            for event in found.events:
+            for event in current.events:
                 yield event
-            from_version, end = found.next_from, end or found.current_version
+            from_version, end = current.next_from, end or current.current_version
             if not 0 < from_version <= end:
                 return

@@ -28,7 +28,7 @@ _DELETED = {
 def document(partitions: int, prefix: str = "") -> dict[str, Any]:
     """The document for a cluster with this number of partitions, behind a proxy's path `prefix`."""
     (event, error), schemas = msgspec.json.schema_components((StoredEvent, Error), ref_template=_REF)
-    said = {
+    messages = {
         "event": _message("event", "An event that was committed.", event),
         "cursor": _message(
             "cursor",
@@ -69,7 +69,7 @@ def document(partitions: int, prefix: str = "") -> dict[str, Any]:
                     "same messages arrive as Server-Sent Events: `event` is the kind, `id` the cursor "
                     "and `data` the data."
                 ),
-                "messages": {**said, "grant": grant},
+                "messages": {**messages, "grant": grant},
                 "bindings": {"ws": {"method": "GET", "query": _query(partitions)}},
             }
         },
@@ -78,7 +78,7 @@ def document(partitions: int, prefix: str = "") -> dict[str, Any]:
                 "action": "send",
                 "channel": {"$ref": "#/channels/subscription"},
                 "summary": "Messages to the subscriber.",
-                "messages": [{"$ref": f"#/channels/subscription/messages/{name}"} for name in said],
+                "messages": [{"$ref": f"#/channels/subscription/messages/{name}"} for name in messages],
             },
             "grant": {
                 "action": "receive",
@@ -111,9 +111,9 @@ def _message(kind: str, summary: str, data: dict[str, Any] | None = None) -> dic
 def _query(partitions: int) -> dict[str, Any]:
     """The parameters of the URL."""
     known = {
-        one.name: {**one.schema, "description": one.about}
-        for one in (*SELECTION, *START)
-        if one.place == "query"
+        parameter.name: {**parameter.schema, "description": parameter.about}
+        for parameter in (*SELECTION, *START)
+        if parameter.place == "query"
     }
     known["partition"] = {**known["partition"], "maximum": partitions - 1}
     return {"type": "object", "properties": known, "additionalProperties": False}

@@ -130,14 +130,14 @@ class _Schemas:
     """The schemas of the types that the operations name."""
 
     def __init__(self, operations: Iterable[Operation]) -> None:
-        types = dict.fromkeys((Error, *(one for operation in operations for one in _types(operation))))
-        found, self.components = msgspec.json.schema_components(tuple(types), ref_template=_REF)
-        self._of = dict(zip(types, found, strict=True))
+        types = dict.fromkeys((Error, *(shape for operation in operations for shape in _types(operation))))
+        schemas, self.components = msgspec.json.schema_components(tuple(types), ref_template=_REF)
+        self._of = dict(zip(types, schemas, strict=True))
 
     def of(self, shape: Any) -> Schema:
         """The schema of a type: a reference, if it has a name."""
-        found: Schema = self._of[shape]
-        return found
+        schema: Schema = self._of[shape]
+        return schema
 
 
 def _types(operation: Operation) -> Iterator[Any]:
@@ -152,9 +152,9 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
     """Add this node's limits to the schemas, and the constraints that types cannot express."""
     schemas[CLOUD_EVENT["title"]] = CLOUD_EVENT
     schemas["InMsgpack"] = {"description": "The same map as in JSON. Data and metadata of events are bin."}
-    for one in (json_bodies.AppendToStream, json_bodies.StreamAppend):
-        if one.__name__ in schemas:
-            schemas[one.__name__]["properties"]["events"]["maxItems"] = limits.append_events_max
+    for shape in (json_bodies.AppendToStream, json_bodies.StreamAppend):
+        if shape.__name__ in schemas:
+            schemas[shape.__name__]["properties"]["events"]["maxItems"] = limits.append_events_max
     if event := schemas.get(json_bodies.NewEvent.__name__):
         event["allOf"] = [in_base64("data", "encoding"), in_base64("metadata", "metadata_encoding")]
     if append := schemas.get(json_bodies.Append.__name__):
@@ -173,44 +173,44 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
 
 
 def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict[str, Any]:
-    found: dict[str, Any] = {"operationId": operation.name, "summary": operation.summary}
+    entry: dict[str, Any] = {"operationId": operation.name, "summary": operation.summary}
     if operation.description:
-        found["description"] = operation.description
+        entry["description"] = operation.description
     if operation.parameters:
-        found["parameters"] = [_parameter(one, partitions) for one in operation.parameters]
+        entry["parameters"] = [_parameter(one, partitions) for one in operation.parameters]
     if operation.body is not None:
         content = _content(schemas.of(operation.body), operation.example)
         if operation.takes_cloud_events:
             content |= _cloud_events(names_stream="{stream}" not in operation.route)
-        found["requestBody"] = {"required": operation.requires_body, "content": content}
+        entry["requestBody"] = {"required": operation.requires_body, "content": content}
     answers = _error_responses(operation)
     answers |= {str(status): _answer(one, schemas) for status, one in operation.responses.items()}
-    found["responses"] = dict(sorted(answers.items()))
-    return found
+    entry["responses"] = dict(sorted(answers.items()))
+    return entry
 
 
 def _access(operation: Operation, *, requires_auth: bool) -> dict[str, Any]:
     """The security requirement of a route."""
-    found: dict[str, Any] = {}
+    entry: dict[str, Any] = {}
     if operation.is_signed or requires_auth:
         schemes = [_SIGNED] * operation.is_signed + [_TOKEN] * (requires_auth and not operation.is_public)
-        found["security"] = [{scheme: []} for scheme in schemes]
+        entry["security"] = [{scheme: []} for scheme in schemes]
     if role := operation.role:
         about = f"{operation.description}\n\n" if operation.description else ""
-        found["description"] = f"{about}If the cluster has a users file, this requires the role `{role}`."
-    return found
+        entry["description"] = f"{about}If the cluster has a users file, this requires the role `{role}`."
+    return entry
 
 
-def _parameter(one: Parameter, partitions: int) -> dict[str, Any]:
-    found: dict[str, Any] = {"name": one.name, "in": one.place, "description": one.about}
-    if one.place == "path":
-        found["required"] = True
-    found["schema"] = one.schema
-    if one.name == "partition":
-        found["schema"] = {**one.schema, "maximum": partitions - 1}
-    if one.example is not None:
-        found["example"] = one.example
-    return found
+def _parameter(parameter: Parameter, partitions: int) -> dict[str, Any]:
+    entry: dict[str, Any] = {"name": parameter.name, "in": parameter.place, "description": parameter.about}
+    if parameter.place == "path":
+        entry["required"] = True
+    entry["schema"] = parameter.schema
+    if parameter.name == "partition":
+        entry["schema"] = {**parameter.schema, "maximum": partitions - 1}
+    if parameter.example is not None:
+        entry["example"] = parameter.example
+    return entry
 
 
 def _answer(answer: Returns, schemas: _Schemas) -> dict[str, Any]:
@@ -278,12 +278,12 @@ def _error_name(status: int) -> str:
 
 def _by_status(errors: Iterable[type[AllsourceError]]) -> dict[int, dict[str, str]]:
     """By status, the codes and what they mean."""
-    found: dict[int, dict[str, str]] = defaultdict(dict)
+    codes_by_status: dict[int, dict[str, str]] = defaultdict(dict)
     for error in errors:
-        found[status_of_kind(error)][error.code] = _first_sentence(error)
+        codes_by_status[status_of_kind(error)][error.code] = _first_sentence(error)
     for status, codes in _CODES_WITHOUT_CLASS.items():
-        found[status].update(codes)
-    return found
+        codes_by_status[status].update(codes)
+    return codes_by_status
 
 
 def _first_sentence(error: type[Exception]) -> str:
@@ -293,8 +293,8 @@ def _first_sentence(error: type[Exception]) -> str:
 
 def _error_response(status: int, codes: Mapping[str, str]) -> dict[str, Any]:
     schema = {"$ref": f"#/components/schemas/{_error_name(status)}"}
-    found = {
+    response = {
         "description": "\n".join(f"- `{code}`: {text}" for code, text in codes.items()),
         "content": {JSON: {"schema": schema}, MSGPACK: {"schema": _PACKED}},
     }
-    return {**found, "headers": _RETRY_AFTER} if status == 503 else found
+    return {**response, "headers": _RETRY_AFTER} if status == 503 else response

@@ -40,7 +40,7 @@ FIND_MS = 5_000
 """The timeout of each read that searches for the start position."""
 AHEAD_BYTES = 1 << 20
 """A subscription that has buffered this much reads no further."""
-LOOK_S = 0.1
+POLL_S = 0.1
 """How often a blocked subscription checks whether memory was freed."""
 
 _Place = tuple[Track, int]
@@ -141,24 +141,24 @@ class ServiceFeed:
         while not self._has_room():
             self._sent.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._sent.wait()
 
     async def newest(self, track: Track) -> int:
         try:
-            return newest_of(await self._look(track, NUMBER_MAX))
+            return newest_of(await self._read_event(track, NUMBER_MAX))
         except NotFound as missing:
             return deleted_at(missing)
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
+        return await lineage_from(partial(self._read_event, track, NUMBER_MAX), track, known)
 
     async def time_at(self, track: Track, number: int) -> int:
         """The time of the event at `number`. If the user may not see the partition's other streams, the
         time of the first event from there on that has the prefix."""
         while True:
             try:
-                page = await self._look(track, number)
+                page = await self._read_event(track, number)
             except NotFound:
                 return NUMBER_MAX
             if page.slices and page.slices[0].take:
@@ -167,7 +167,7 @@ class ServiceFeed:
                 return NUMBER_MAX
             number = page.next_from
 
-    async def _look(self, track: Track, number: int, token: str = "") -> Page:
+    async def _read_event(self, track: Track, number: int, token: str = "") -> Page:
         """The event of this number, or the next one that the user may see."""
         asked = read_of(track, number, Selection(), 1)
         if not self._user_admission.allows(asked):

@@ -226,8 +226,8 @@ async def _send_all(
         feed.sent(track, span.first)
         events.passed(track, span.next)
         if span.deleted:
-            said = {"count": span.deleted, "partition": track.partition}
-            await transport.send("deleted", events.cursor, said)
+            deleted = {"count": span.deleted, "partition": track.partition}
+            await transport.send("deleted", events.cursor, deleted)
         if events.is_caught_up and not was_caught_up:
             await transport.send("caught-up", events.cursor)
         was_caught_up = events.is_caught_up
@@ -249,9 +249,9 @@ async def _send_events(
         except TimeoutError:
             return False
         some = span.events[at : at + granted]
-        said = [(event, _cursor_after(events, track, event)) for event in some]
+        batch = [(event, _cursor_after(events, track, event)) for event in some]
         await transport.send_events(
-            await context.work(_effort(some), partial(transport.text_of, said)), len(some)
+            await context.work(_effort(some), partial(transport.text_of, batch)), len(some)
         )
         at += len(some)
     return True

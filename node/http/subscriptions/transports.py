@@ -30,7 +30,7 @@ UNREAD_S = 30.0
 """How long a client may read nothing."""
 LEAST_BYTES_PER_S = Timeouts().bytes_per_s
 """Each byte read extends the deadline by its time at this rate, so a slower client eventually times out."""
-LOOK_S = 1.0
+POLL_S = 1.0
 """How often the client's progress is checked."""
 HEARTBEAT_S = 50.0
 """How often a WebSocket is pinged, before proxies close a silent connection. The client has half of this
@@ -39,7 +39,7 @@ GRANT_MAX = 1_000_000
 MESSAGE_BYTES_MAX = 4096
 """The size limit of a client's WebSocket message."""
 
-Said = Sequence[tuple[Event, str]]
+EventsWithCursors = Sequence[tuple[Event, str]]
 """Events, each with the cursor after it."""
 
 
@@ -58,7 +58,7 @@ class SubscriptionTransport(Protocol):
         """Wait for credit, and return how many events may be sent."""
         ...
 
-    def text_of(self, said: Said) -> Any:
+    def text_of(self, batch: EventsWithCursors) -> Any:
         """Render events. May run in another thread."""
         ...
 
@@ -90,15 +90,15 @@ class Reader:
         timer: asyncio.TimerHandle
         async with asyncio.timeout(UNREAD_S) as timeouts:
 
-            def look(before: int) -> None:
+            def poll(before: int) -> None:
                 nonlocal timer
                 unsent, end = self._transport.get_write_buffer_size(), timeouts.when()
                 if end is not None and unsent < before and not timeouts.expired():
                     more_s = (before - unsent) / LEAST_BYTES_PER_S
                     timeouts.reschedule(min(end + more_s, loop.time() + UNREAD_S))
-                timer = loop.call_later(LOOK_S, look, unsent)
+                timer = loop.call_later(POLL_S, poll, unsent)
 
-            timer = loop.call_later(LOOK_S, look, sys.maxsize)
+            timer = loop.call_later(POLL_S, poll, sys.maxsize)
             try:
                 await writing
             finally:
@@ -121,8 +121,8 @@ class EventStream:
     async def granted(self) -> int:
         return GRANT_MAX  # TCP backpressure blocks the next write
 
-    def text_of(self, said: Said) -> bytes:
-        return b"".join([_server_sent("event", cursor, event_json(event)) for event, cursor in said])
+    def text_of(self, batch: EventsWithCursors) -> bytes:
+        return b"".join([_server_sent("event", cursor, event_json(event)) for event, cursor in batch])
 
     async def send_events(self, text: bytes, count: int) -> None:
         await self._write(text)
@@ -172,17 +172,17 @@ class WebSocket:
                 raise ConnectionResetError("the client has closed the WebSocket")
         return GRANT_MAX if self._left is None else self._left
 
-    def text_of(self, said: Said) -> list[str]:
+    def text_of(self, batch: EventsWithCursors) -> list[str]:
         return [
             f'{{"kind":"event","cursor":"{cursor}","data":{event_json(event).decode()}}}'
-            for event, cursor in said
+            for event, cursor in batch
         ]
 
     async def send_events(self, text: list[str], count: int) -> None:
         if self._left is not None:
             self._left -= count
-        for one in text:
-            await self._write(one)
+        for message in text:
+            await self._write(message)
 
     async def send(self, kind: str, cursor: str, data: Any = None) -> None:
         await self._write(json.dumps({"kind": kind, "cursor": cursor, "data": data}, default=str))
@@ -213,8 +213,8 @@ class WebSocket:
 def _grant_in(text: str) -> int | None:
     """The number in `{"grant": N}`; None for anything else."""
     try:
-        said = json.loads(text)
+        message = json.loads(text)
     except (ValueError, RecursionError):
         return None
-    more = said.get("grant") if isinstance(said, dict) and len(said) == 1 else None
+    more = message.get("grant") if isinstance(message, dict) and len(message) == 1 else None
     return more if type(more) is int and 1 <= more <= GRANT_MAX else None

@@ -41,7 +41,7 @@ def file(tmp_path: Path) -> Path:
 async def node(file: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemoryNode]:
     monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
-    monkeypatch.setattr(watcher, "LOOK_S", 0.05)
+    monkeypatch.setattr(watcher, "POLL_S", 0.05)
     with MemoryNode(users_file=file, partitions=4) as node:
         yield node
 

@@ -35,7 +35,7 @@ async def watcher(
     file: Path, log_capture: LogCapture, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[UsersWatcher]:
     """A watcher that checks the file only on request."""
-    monkeypatch.setattr(module, "LOOK_S", 3600.0)
+    monkeypatch.setattr(module, "POLL_S", 3600.0)
     found = UsersWatcher(file, Audit(structlog.wrap_logger(None, processors=[log_capture])))
     found.start()
     yield found

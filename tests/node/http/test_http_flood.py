@@ -38,7 +38,7 @@ from tests.waiting import until
 KIB, MIB = 1 << 10, 1 << 20
 BODY = json.dumps({"events": [{"type": "T", "data": 1}]}).encode()
 GET = b"GET /v1/streams/s/events HTTP/1.1\r\nHost: localhost\r\n\r\n"
-HASTY = Timeouts(head_s=0.1, idle_s=0.1, window_s=0.05, closing_s=0.1, look_s=0.02)
+HASTY = Timeouts(head_s=0.1, idle_s=0.1, window_s=0.05, closing_s=0.1, poll_s=0.02)
 """Timeouts that drop every slow client. Only tests that wait for the disconnect use them."""
 CALM = Timeouts(*[600.0] * 3, 0, 600.0, 0.02)
 

@@ -209,7 +209,7 @@ class SlowNetwork(asyncio.WriteTransport):
 
 async def test_a_slow_subscriber_gets_a_large_event(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transports, "UNREAD_S", 0.1)
-    monkeypatch.setattr(transports, "LOOK_S", 0.005)  # so it takes half a second
+    monkeypatch.setattr(transports, "POLL_S", 0.005)  # so it takes half a second
     network = SlowNetwork(50_000)
     await transports.Reader(network).take(network.carry())
     for speed in (0, 10):
