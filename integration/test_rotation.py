@@ -41,15 +41,17 @@ async def test_the_cluster_secret_is_rotated_without_a_failed_append(clusters: C
     assert cluster.settings.client_secret == CLIENT_SECRET
 
 
-FRAMES, MESSAGES = "cluster/protocol/handshake_frames.py", "cluster/protocol/message_codec.py"
 LATER = (
-    (FRAMES, f"VERSION_MAX = {VERSION_MAX}", f"VERSION_MAX = {VERSION_MAX + 1}"),
-    (MESSAGES, "most=SAMPLE_VALUES_MAX),", 'most=SAMPLE_VALUES_MAX), "mood": STR,'),
-    (MESSAGES, 'later={"sample": []}', 'later={"sample": [], "mood": "unknown"}'),
+    (
+        "cluster/protocol/handshake_frames.py",
+        f"VERSION_MAX = {VERSION_MAX}",
+        f"VERSION_MAX = {VERSION_MAX + 1}",
+    ),
+    ("cluster/protocol/message_codec.py", "optional=((),)", 'optional=((), "unknown")'),
     (
         "cluster/consensus/messages.py",
-        "sample: tuple[int, ...] = ()",
-        'sample: tuple[int, ...] = ()\n    mood: str = "good"',
+        "sample: _Sample = ()",
+        'sample: _Sample = ()\n    mood: str = "good"',
     ),
     ("node/http/app.py", '"version": 1', '"version": 2'),
 )

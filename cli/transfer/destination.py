@@ -20,9 +20,9 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.storage.model.answers import removals_of
-from allsource.storage.model.append import deletion_request, with_time
+from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import Deletion
-from allsource.storage.model.errors import Rejected, UpgradeRequired
+from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import new_event_id
 
 CALL_S = 30.0
@@ -102,17 +102,8 @@ class Destination:
         """Run a command on a stream that is still at this head, or raise `WrongExpectedVersion`."""
         command = msgspec.structs.replace(command, expected=0 if head.deleted_at else head.version)
         request = deletion_request(command, new_event_id(), self.partitions)
-        if timestamp_us:
-            request = with_time(request, timestamp_us)
-        try:
-            await self.retrying(self.client._append_reserved, request, CALL_S)
-        except InvalidRequest as error:
-            if "unknown field" not in error.message and "reserved for deletion" not in error.message:
-                raise
-            raise UpgradeRequired(
-                f"a node runs a release that cannot import the deletions of stream {command.stream!r};"
-                " upgrade all nodes, and repeat the import"
-            ) from None
+        request = request._replace(timestamp_us=timestamp_us or None)
+        await self.retrying(self.client._append_reserved, request, CALL_S)
 
     async def retrying(
         self,

@@ -19,7 +19,7 @@ from typing import Protocol
 from weakref import WeakValueDictionary
 
 from allsource.cluster.protocol.requests import DescribeCluster, Ping, Request
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import Rejected
 
 WORK_US = 500
 """How much loop time one user may queue ahead of others."""
@@ -165,7 +165,7 @@ class UserWindow:
         self.limit = UNBOUNDED
         self.in_flight = 0
 
-    def room(self, waiter: Waiter, now_us: int, request: Request | InvalidRequest) -> int:
+    def room(self, waiter: Waiter, now_us: int, request: Request | Rejected) -> int:
         """How many more requests may start, counting this one. If none, the waiter is notified later.
         Otherwise the caller must start one or call `pass_on`."""
         shares = self._shares

@@ -25,7 +25,13 @@ from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import AppendRequest, OnBehalf, Request, Result
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
+from allsource.storage.model.errors import (
+    AllsourceError,
+    InvalidRequest,
+    Overloaded,
+    Rejected,
+    UpgradeRequired,
+)
 
 BATCH_MAX = 16
 """Requests per step."""
@@ -33,7 +39,7 @@ WAITING_MAX: int = 4_096
 WAITING_BYTES_MAX: int = 32 << 20
 """The limits on the queued requests of one user from one peer, and on the bytes of their events."""
 
-_ALONE = frozenset((*NO_WORK, InvalidRequest))
+_ALONE = frozenset((*NO_WORK, InvalidRequest, UpgradeRequired))
 """Each of these is a batch of its own. Describing a cluster may take milliseconds, and its large response
 needs its own backpressure check. (A read has its own when it is served.)"""
 
@@ -245,7 +251,7 @@ class RequestInbox:
             connection.read(True)
         return len(frames) > 0
 
-    def _room(self, now_us: int, first: Request | InvalidRequest) -> int:
+    def _room(self, now_us: int, first: Request | Rejected) -> int:
         """How many requests may start now."""
         room, most, share = BATCH_MAX, self.in_flight_max, self.share
         if share is not None:
@@ -260,7 +266,7 @@ class RequestInbox:
 
     def _dispatch_alone(self, item: RequestItem, waited_ms: int) -> None:
         request_id, timeout_ms, request = item
-        if isinstance(request, InvalidRequest):
+        if isinstance(request, Rejected):
             self.reply(request_id, request)
         elif waited_ms > timeout_ms:
             why = "the request timed out while it was queued; nothing was done"

@@ -5,19 +5,25 @@ The messages are those of Raft (§5, figure 2), plus pre-vote (thesis §9.6) and
 its fields are the contract between the two.
 
 Times are integer microseconds of one monotonic clock. They are compared, but never sent.
+
+`protocol.message_codec` sends a message's fields in order, and validates them by their annotations.
 """
 
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from msgspec import field
+from msgspec import Meta, field
 
 from allsource.cluster.membership.registry import Readiness
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.packing import Natural, Partition
 from allsource.storage.model.structs import NativeStruct
+
+_Sample = Annotated[tuple[Natural, ...], Meta(max_length=64)]
+"""A sample has 11 values, and a later release may add more."""
 
 
 class RequestVote(NativeStruct):
@@ -27,25 +33,25 @@ class RequestVote(NativeStruct):
     sent the candidate TimeoutNow, so leader stickiness does not apply.
     """
 
-    partition: int
-    term: int
+    partition: Partition
+    term: Natural
     """The candidate's term; in a pre-vote, the term in which it would campaign."""
-    last_index: int
-    last_term: int
+    last_index: Natural
+    last_term: Natural
     pre: bool
     transfer: bool
-    copy: int = 0
+    copy: Natural = 0
     """The candidate's replica number (`membership.replica_names`). The vote is for this replica only."""
 
 
 class VoteReply(NativeStruct):
     """The response to `RequestVote`. `term` is the requested term if granted, else the voter's own."""
 
-    partition: int
-    term: int
+    partition: Partition
+    term: Natural
     granted: bool
     pre: bool
-    copy: int = 0
+    copy: Natural = 0
     """The voter's replica number. Only the replica that the configuration names counts."""
 
 
@@ -53,11 +59,11 @@ class Append(NativeStruct):
     """Raft's AppendEntries: the leader's entries after `(prev_index, prev_term)`. Without entries it is a
     probe."""
 
-    partition: int
-    term: int
-    prev_index: int
-    prev_term: int
-    commit: int
+    partition: Partition
+    term: Natural
+    prev_index: Natural
+    prev_term: Natural
+    commit: Natural
     entries: list[Entry]
     records: list[bytes] = field(default_factory=list)
     """The sender may set this instead of `entries`: undecoded records from its disk. The receiver decodes
@@ -75,52 +81,52 @@ class AppendReply(NativeStruct):
     The field is 0 in an acceptance, and in the rejection of an old term.
     """
 
-    partition: int
-    term: int
+    partition: Partition
+    term: Natural
     accepted: bool
-    index: int
-    hint_term: int
-    prev_index: int = 0
-    copy: int = 0
+    index: Natural
+    hint_term: Natural
+    prev_index: Natural = 0
+    copy: Natural = 0
     """The sender's replica number. The reply says nothing about another replica on the same node."""
 
 
 class CommitNotice(NativeStruct):
     """The leader's commit index, for followers that received no append to carry it."""
 
-    partition: int
-    term: int
-    commit: int
+    partition: Partition
+    term: Natural
+    commit: Natural
 
 
 class TimeoutNow(NativeStruct):
     """Tells the target of a leadership transfer, which has the whole log, to campaign immediately."""
 
-    partition: int
-    term: int
+    partition: Partition
+    term: Natural
 
 
 class ReadRound(NativeStruct):
     """Asks a peer to confirm the sender's leadership of all groups with waiting reads (rule 14)."""
 
-    round: int
+    round: Natural
     """Unique for each attempt, also across restarts: numbers start at `incarnation << 32` (rule 34)."""
-    groups: list[tuple[int, int]]
+    groups: list[tuple[Natural, Natural]]
     """`(partition, term)`."""
 
 
 class ReadRoundReply(NativeStruct):
     """Lists the groups of the round in which the sender is still in the leader's term (rule 34)."""
 
-    round: int
-    groups: list[tuple[int, int, int]]
+    round: Natural
+    groups: list[tuple[Natural, Natural, Natural]]
     """`(partition, term, copy)`: the first two from the request, and the sender's replica number."""
 
 
 class Echo(NativeStruct):
     """A ping on a data connection that has been silent for a while (rule 35)."""
 
-    number: int
+    number: Natural
     """Higher than that of any echo that the sender sent before. Numbers begin at `incarnation << 32`."""
 
 
@@ -128,7 +134,7 @@ class EchoReply(NativeStruct):
     """The reply to an `Echo`. Like acknowledgements, it travels on the replying node's own data
     connection."""
 
-    number: int
+    number: Natural
     """The number of the echo, or of the newest of several that arrived together."""
 
 
@@ -154,17 +160,17 @@ def size_of(message: Message) -> int:
 class GroupStatus(NamedTuple):
     """One group's state in a heartbeat."""
 
-    partition: int
-    term: int
+    partition: Natural
+    term: Natural
     leader: str
     """The sender's leader in this term: itself if it leads, empty if it knows none (rule 35)."""
-    commit: int
-    last: int = 0
+    commit: Natural
+    last: Natural = 0
     """The last index of the sender's log, synced or not."""
     wants: bool = False
     """The sender asks for the leadership: in its own view it is the preferred leader, and it exchanges
     heartbeats with a majority of the voters in both directions (rule 36)."""
-    copy: int = 0
+    copy: Natural = 0
     """The sender's replica number (`membership.replica_names`)."""
     settled: bool = False
     """The sender leads, and the committed voters are those that its newest map names."""
@@ -177,7 +183,7 @@ class Heartbeat(NativeStruct):
     `groups`. Heartbeats have their own connection, so they say nothing about the data connection.
     """
 
-    sequence: int
+    sequence: Natural
     """Increases with each heartbeat, also across restarts: it starts at `incarnation << 32`."""
     groups: list[GroupStatus]
     leaving: bool = False
@@ -187,14 +193,14 @@ class Heartbeat(NativeStruct):
     leaderships where they can, and it continues to vote and to store entries."""
     hears: tuple[str, ...] = ()
     """The ids of the peers that the sender considers alive."""
-    damaged: tuple[int, ...] = ()
+    damaged: tuple[Natural, ...] = ()
     """The partitions that the sender does not serve because its replica is corrupt (rule 17)."""
-    wall_us: int = 0
+    wall_us: Natural = 0
     """The sender's wall clock in microseconds since 1970, for event timestamps (`clocks`); 0 if not set.
     The core has no wall clock, so the shell fills this in."""
-    map_version: int = 0
+    map_version: Natural = 0
     """The version of the cluster map that the sender uses."""
-    sample: tuple[int, ...] = ()
+    sample: _Sample = ()
     """The sender's recent traffic (`node.activity.traffic`). The shell fills this in, and consensus ignores
     it."""
 

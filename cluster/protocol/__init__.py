@@ -3,10 +3,11 @@
   frames             splits a byte stream into frames
   kinds              the frame kinds: sender, channel and size limit of each
   payload            packs and unpacks a frame's payload, with bounded memory
-  shapes             generates the encoder and the validating decoder of an array from its declaration
+  layout             derives a message's array and its validation from the message's class
   requests           the request and result types
   codec              their wire format
-  fast_decode        a decoder for the most common frames, three times as fast
+  fast_decode        a faster decoder for batches of a single op
+  protocol_2         translates them for the libraries and nodes of releases 0.2 and 0.3
   message_codec      the wire format of consensus messages and heartbeats
   listing            merges the stream listings of several partitions
   subscriptions      translates a subscription's ranges to and from reads and pages
@@ -25,6 +26,6 @@
 The package is pure, so hostile input can be tested without a socket. Clients do not import `message_codec`
 or `node_session`, which depend on the consensus code.
 
-A new message needs a class, a row in its codec table, a row in PROTOCOL.md, and a sample in
-`tests/cluster/protocol/wire_samples.py`.
+A new message needs a class, a line in its codec's table, a row in PROTOCOL.md, and a sample in
+`tests/cluster/protocol/wire_samples.py`. A new field needs a default, and the last two.
 """

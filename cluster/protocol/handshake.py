@@ -113,7 +113,7 @@ class Welcome:
     compiled: bool | None = None
     """For a peer: whether the acceptor runs compiled code; None if it did not say."""
     log_format: int = FORMAT
-    """For a client: the newest log format that the acceptor knows. Deletion needs format 3."""
+    """The newest log format that the acceptor knows. Deletion needs format 3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +269,7 @@ class DiallerHandshake:
             body.addresses,
             body.peer.start if body.peer is not None else None,
             body.compiled,
-            body.log_format,
+            body.log_format if body.peer is None else body.peer.log_format,
         )
         if body.peer is None:
             config.origins.check_acceptor(body.node_id, Origin(body.founding_id, {}))

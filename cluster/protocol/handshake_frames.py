@@ -26,7 +26,7 @@ from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.printable import printable
 
 VERSION_MIN = 2
-VERSION_MAX = 2
+VERSION_MAX = 3
 """Versions of the protocol that this code speaks."""
 
 MAGIC = "allsource"
@@ -97,6 +97,12 @@ class PeerPart(NamedTuple):
     """None from a node of release 0.2."""
     formats: Reports | None = None
     """The log formats that the members can read. None from a node of release 0.2."""
+
+    @property
+    def log_format(self) -> int:
+        """The newest log format that this peer itself can read."""
+        report = (self.formats or {}).get(self.start.replica_id)
+        return FORMAT if report is None else report.log_format
 
     def listed(self) -> list[Any]:
         """The array that WELCOME and IDENTITY carry."""

@@ -1,17 +1,20 @@
 """The msgpack wire format of consensus messages and heartbeats: `[MESSAGES, [message, ...]]` and `[BEAT,
 ...]`.
 
-It is separate from `codec` because only nodes need it. The table `MESSAGES` has one row per message: its
-number, its class, and its elements in order. A message is an array that begins with its number. An entry is
-sent as its record, the same bytes as on disk. Its CRC is verified here, so a follower never sees a corrupt
-one.
+It is separate from `codec` because only nodes need it. `consensus.messages` declares the fields, and the
+table `MESSAGES` adds each class's number, with which its array begins. An entry is sent as its record, the
+same bytes as on disk. Its CRC is verified here, so a follower never sees a corrupt one.
+
+A receiver ignores elements after the ones that it knows, so a later release may add fields at the end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Any
 
+from allsource.cluster.consensus import messages
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
@@ -30,36 +33,11 @@ from allsource.cluster.consensus.messages import (
 from allsource.cluster.consensus.validation import INDEX_MAX
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
+from allsource.cluster.protocol.layout import Layout, exactly, fields_of
 from allsource.cluster.protocol.payload import batch, malformed
-from allsource.cluster.protocol.shapes import (
-    BIN,
-    BOOL,
-    PARTITION,
-    PARTITION_MAX,
-    STR,
-    UINT,
-    Element,
-    Shape,
-    array,
-)
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.packing import pack
-
-
-class Row(NamedTuple):
-    """One message: instances of `cls` are encoded as `shape`."""
-
-    number: int
-    cls: type[Any]
-    shape: Shape
-
-
-def _row(
-    number: int, cls: type[Any], elements: dict[str, Element], make: Callable[..., Message] | None = None
-) -> Row:
-    shape = Shape(cls.__name__, make or cls, elements, head=("type",), number=number, later={})
-    return Row(number, cls, shape)
+from allsource.storage.model.packing import PARTITION_MAX, pack
 
 
 def _append(
@@ -107,102 +85,32 @@ _APPEND = 3
 _APPEND_REPLY = 4
 """Nearly all messages are of these two types, so the functions below handle them without the table."""
 
-SHARE = Shape("a share", tuple, {"partition": UINT, "term": UINT})
-AGREED = Shape("an agreed share", tuple, {"partition": UINT, "term": UINT, "copy": UINT}, later={})
-LINE = Shape(
-    "a group's line",
-    GroupStatus,
-    {
-        "partition": UINT,
-        "term": UINT,
-        "leader": STR,
-        "commit": UINT,
-        "last": UINT,
-        "wants": BOOL,
-        "copy": UINT,
-        "settled": BOOL,
-    },
-    later={},
-)
-RECORDS = array(
-    BIN,
-    called="record",
-    listed="value.records or [entry.record for entry in value.entries]",
-)
+
+def _layout(number: int, cls: Any, optional: tuple[Any, ...] = ()) -> Layout:
+    """`optional` has the values of the last fields, which an earlier release does not send."""
+    fields = fields_of(cls, vars(messages))
+    if cls is Append:  # the entries travel as their records
+        fields["entries"] = fields.pop("records")
+    return Layout(cls, number, {"type": exactly(number)}, fields, optional)
+
 
 MESSAGES = (
-    _row(
-        1,
-        RequestVote,
-        {
-            "partition": PARTITION,
-            "term": UINT,
-            "last_index": UINT,
-            "last_term": UINT,
-            "pre": BOOL,
-            "transfer": BOOL,
-            "copy": UINT,
-        },
-    ),
-    _row(2, VoteReply, {"partition": PARTITION, "term": UINT, "granted": BOOL, "pre": BOOL, "copy": UINT}),
-    _row(
-        _APPEND,
-        Append,
-        {
-            "partition": PARTITION,
-            "term": UINT,
-            "prev_index": UINT,
-            "prev_term": UINT,
-            "commit": UINT,
-            "entries": RECORDS,
-        },
-        _append,
-    ),
-    _row(
-        _APPEND_REPLY,
-        AppendReply,
-        {
-            "partition": PARTITION,
-            "term": UINT,
-            "accepted": BOOL,
-            "index": UINT,
-            "hint_term": UINT,
-            "prev_index": UINT,
-            "copy": UINT,
-        },
-    ),
-    _row(5, CommitNotice, {"partition": PARTITION, "term": UINT, "commit": UINT}),
-    _row(6, TimeoutNow, {"partition": PARTITION, "term": UINT}),
-    _row(7, ReadRound, {"round": UINT, "groups": array(SHARE, into=list)}),
-    _row(8, ReadRoundReply, {"round": UINT, "groups": array(AGREED, into=list)}),
-    _row(9, Echo, {"number": UINT}),
-    _row(10, EchoReply, {"number": UINT}),
+    _layout(1, RequestVote),
+    _layout(2, VoteReply),
+    _layout(_APPEND, Append),
+    _layout(_APPEND_REPLY, AppendReply),
+    _layout(5, CommitNotice),
+    _layout(6, TimeoutNow),
+    _layout(7, ReadRound),
+    _layout(8, ReadRoundReply),
+    _layout(9, Echo),
+    _layout(10, EchoReply),
 )
+BEAT = _layout(Kind.BEAT, Heartbeat, optional=((),))
 
-SAMPLE_VALUES_MAX = 64
-"""A sample has 11 values, and a later version may add more."""
-
-BEAT = Shape(
-    "a beat",
-    Heartbeat,
-    {
-        "sequence": UINT,
-        "groups": array(LINE, into=list),
-        "leaving": BOOL,
-        "yields": BOOL,
-        "hears": array(STR),
-        "damaged": array(UINT, called="partition"),
-        "wall_us": UINT,
-        "map_version": UINT,
-        "sample": array(UINT, called="value", most=SAMPLE_VALUES_MAX),
-    },
-    head=("kind",),
-    number=Kind.BEAT,
-    later={"sample": []},
-)
-
-_LIST = {row.cls: row.shape.listed for row in MESSAGES}
-_READ = {row.number: row.shape.read for row in MESSAGES}
+_beat_values = attrgetter(*BEAT.fields)
+_BY_CLASS = {layout.cls: layout for layout in MESSAGES}
+_BY_NUMBER = {layout.number: layout for layout in MESSAGES}
 
 
 def encode_message(message: Message) -> bytes:
@@ -234,7 +142,8 @@ def encode_message(message: Message) -> bytes:
                 message.copy,
             ]
         )
-    return pack(_LIST[type(message)](message))
+    layout = _BY_CLASS[type(message)]
+    return pack((layout.number, *layout.values(message)))
 
 
 def decode_messages(frame: list[Any]) -> list[Message]:
@@ -260,11 +169,30 @@ def _message(item: list[Any]) -> Message:
         and _are_numbers(item, 4, 8)
     ):
         return AppendReply(item[1], item[2], item[3], item[4], item[5], item[6], item[7])
-    read = _READ.get(number)
-    if read is None:
-        raise malformed(f"no such message: {number}")
-    message: Message = read(item)
+    return read_by_layout(item)
+
+
+def read_by_layout(item: list[Any]) -> Message:
+    """Decode one message by the table. Raises `ProtocolError`."""
+    layout = _BY_NUMBER.get(item[0])
+    if layout is None:
+        raise malformed(f"no such message: {item[0]}")
+    if layout.cls is ReadRoundReply:
+        item = _with_known_columns(item, 3)
+    message: Message = layout.read(item, _append if layout.cls is Append else None)
     return message
+
+
+def _with_known_columns(item: list[Any], columns: int) -> list[Any]:
+    """Cut each row of the item's `groups`, its third element, to the columns that are known here."""
+    if len(item) < 3 or type(item[2]) is not list:
+        return item  # its layout rejects it
+    rows: list[Any] = item[2]
+    for row in rows:
+        if type(row) is not list or len(row) < columns:
+            raise malformed(f"an item of `groups` is an array of at least {columns} elements")
+        del row[columns:]
+    return item
 
 
 def _are_numbers(item: list[object], first: int, end: int) -> bool:
@@ -285,10 +213,10 @@ def _are_records(value: object) -> bool:
 
 def encode_beat(beat: Heartbeat) -> bytes:
     """A whole BEAT payload."""
-    return pack(BEAT.listed(beat))
+    return pack((BEAT.number, *_beat_values(beat)))
 
 
 def decode_beat(frame: list[Any]) -> Heartbeat:
     """The heartbeat in an unpacked BEAT frame. Raises `ProtocolError`."""
-    beat: Heartbeat = BEAT.read(frame)
+    beat: Heartbeat = BEAT.read(_with_known_columns(frame, len(GroupStatus._fields)))
     return beat

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from allsource.cluster.consensus.messages import Heartbeat, Message
+from allsource.cluster.protocol import protocol_2
 from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.codec import RequestItem, decode_requests, encode_result
 from allsource.cluster.protocol.fast_decode import quick_requests
@@ -114,6 +115,8 @@ class ServerSession(Session[ServerEvent]):
         self._readers: dict[int, Callable[[list[Any]], ServerEvent]] = {}
         """The decoders of the frames that the other side may send, set once it has authenticated."""
         self._takes_requests = False
+        self._partition_count = config.partition_count
+        self._adapter: protocol_2.AcceptorAdapter | None = None
 
     def show(self, shown: ProvenIdentities) -> None:
         """Set the identities in the other side's TLS certificate. Call this before `receive`."""
@@ -139,9 +142,9 @@ class ServerSession(Session[ServerEvent]):
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
         """Queue the response to a request. A response that cannot be sent is replaced by an error."""
         try:
-            item = encode_result(request_id, result)
+            item = self._encoded(request_id, result)
         except InvalidRequest as error:
-            item = encode_result(
+            item = self._encoded(
                 request_id, OutcomeUnknown(f"the response cannot be sent: {error.message}")
             )
         limit = self._frame_bytes_max - BATCH_OVERHEAD_BYTES
@@ -149,8 +152,12 @@ class ServerSession(Session[ServerEvent]):
             too_large = (
                 f"a response of {len(item)} bytes exceeds the frame limit of {limit}; ask for fewer events"
             )
-            item = encode_result(request_id, TooLarge(too_large, limit=limit, actual=len(item)))
+            item = self._encoded(request_id, TooLarge(too_large, limit=limit, actual=len(item)))
         self._results.add(item)
+
+    def _encoded(self, request_id: int, result: Result | AllsourceError) -> bytes:
+        adapter = self._adapter
+        return encode_result(request_id, result if adapter is None else adapter.result(request_id, result))
 
     def take(self) -> list[bytes]:
         ready = super().take()
@@ -172,7 +179,15 @@ class ServerSession(Session[ServerEvent]):
                 if kind.belongs(Sender.DIALLER, hello.role, hello.channel)
             }
             self._takes_requests = Kind.REQUESTS in self._readers
+            if hello.version == protocol_2.VERSION:
+                self._adapter = protocol_2.AcceptorAdapter(self._partition_count)
             return self._established(hello)
+        event = self._decoded(payload)
+        if self._adapter is not None and isinstance(event, Requests):
+            return Requests(self._adapter.requests(event.items))
+        return event
+
+    def _decoded(self, payload: bytes | memoryview) -> ServerEvent:
         if self._takes_requests and (asked := quick_requests(payload)) is not None:
             return Requests(asked)
         frame = unpack(payload)

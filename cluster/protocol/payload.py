@@ -60,7 +60,7 @@ def unpack(payload: bytes | memoryview, *, answers: bool = False) -> list[Any]:
     array_max = SMALL_ARRAY_MAX
     if size > SMALL_BYTES:
         if not answers:
-            _walk(payload)
+            check_bounds(payload)
         array_max = min(size, LARGE_VALUES_MAX)
     try:
         value = msgpack.unpackb(
@@ -81,7 +81,7 @@ def _no_extensions(code: int, data: bytes) -> Any:
     raise ValueError(f"extension type {code}")
 
 
-def _walk(payload: bytes | memoryview) -> None:
+def check_bounds(payload: bytes | memoryview) -> None:
     """Reject a large payload with too many or too deeply nested values, without building any of them."""
     walker = msgpack.Unpacker(max_buffer_size=len(payload))
     walker.feed(payload)

@@ -4,12 +4,19 @@ The HTTP API, the native protocol and forwarding nodes all build these values an
 service, and `codec` sends them unchanged. The frequent types are named tuples, because a frozen dataclass
 with eight fields takes a microsecond to create. Embedded stores share the appends and the reads of events,
 so `storage.model` defines those.
+
+Each class is also the declaration of its message: `layout` validates what arrives by the annotations. A new
+field goes at the end, with a default that means what its absence meant (PROTOCOL.md, "Versions").
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from functools import cache
+from typing import Annotated, Any, NamedTuple, TypeVar
+
+from msgspec import Meta
 
 from allsource.storage.model.answers import AppendedStream as AppendedStream
 from allsource.storage.model.answers import AppendResult as AppendResult
@@ -18,8 +25,11 @@ from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.answers import parse_token as parse_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
+from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.pages import WITH_NOTICES as WITH_NOTICES
+from allsource.storage.model.packing import Natural, new_tuple
+from allsource.storage.model.pages import ROWS_MAX, Types
+from allsource.storage.model.pages import TYPES_MAX as TYPES_MAX
 from allsource.storage.model.pages import ChunkSlice as ChunkSlice
 from allsource.storage.model.pages import PageRead as PageRead
 from allsource.storage.model.pages import PartitionPage as PartitionPage
@@ -28,7 +38,6 @@ from allsource.storage.model.pages import ReadStream as ReadStream
 from allsource.storage.model.pages import ReadTag as ReadTag
 from allsource.storage.model.pages import StreamPage as StreamPage
 from allsource.storage.model.pages import TagPage as TagPage
-from allsource.storage.model.pages import deletion_summary as deletion_summary
 from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
@@ -36,14 +45,14 @@ from allsource.storage.model.pages import until_of as until_of
 Run = ChunkSlice
 """The released name."""
 
-TYPES_MAX = 256
-"""Event types that one read may name in `types`, and in `not_types`."""
+_T = TypeVar("_T")
+_Rows = Annotated[tuple[_T, ...], Meta(max_length=ROWS_MAX)]
 
 
 class ReadMark(NamedTuple):
     """Read the position of a mark."""
 
-    partition: int
+    partition: Natural
     name: str
     local: bool = False
     token: str = ""
@@ -61,8 +70,8 @@ class GroupHeartbeat(NamedTuple):
 
     group: str
     member: str = ""
-    holds: tuple[int, ...] = ()
-    behind: int = 0
+    holds: tuple[Natural, ...] = ()
+    behind: Natural = 0
     leaves: bool = False
 
     @property
@@ -80,10 +89,10 @@ class ListStreams(NamedTuple):
     """List the metadata of a partition's streams whose names begin with `prefix` and sort after `after`, in
     the order of their UTF-8 bytes."""
 
-    partition: int
+    partition: Natural
     prefix: str = ""
     after: str = ""
-    limit: int = 100
+    limit: Natural = 100
     local: bool = False
     token: str = ""
 
@@ -92,7 +101,7 @@ class ReadStats(NamedTuple):
     """Read statistics over one page of a partition's streams, starting after `after` as in
     `ListStreams`."""
 
-    partition: int
+    partition: Natural
     after: str = ""
     local: bool = False
     token: str = ""
@@ -101,11 +110,11 @@ class ReadStats(NamedTuple):
 class ReadLag(NamedTuple):
     """Count the events after a position that a consumer group with this filter can still get."""
 
-    partition: int
-    position: int
+    partition: Natural
+    position: Natural
     prefix: str = ""
-    types: tuple[str, ...] = ()
-    not_types: tuple[str, ...] = ()
+    types: Types = ()
+    not_types: Types = ()
     notices: bool = False
     local: bool = False
     token: str = ""
@@ -161,11 +170,11 @@ Request = AppendRequest | ReadRequest | DescribeCluster | Ping | PassOn | OnBeha
 class MarkState(NamedTuple):
     """A mark. `position` and `generation` are 0 if it was never set (`index` is 0 then)."""
 
-    partition: int
+    partition: Natural
     name: str
-    position: int
-    generation: int
-    index: int  # type: ignore[assignment]  # a field, not tuple.index
+    position: Natural
+    generation: Natural
+    index: Natural  # type: ignore[assignment]  # a field, not tuple.index
     """The log index of the append that last moved it."""
 
 
@@ -179,31 +188,44 @@ class MemberShare(NamedTuple):
 
     group: str
     paused: bool
-    version: int
-    partitions: tuple[int, ...]
-    holders: tuple[tuple[int, str], ...]
+    version: Natural
+    partitions: _Rows[Natural]
+    holders: _Rows[tuple[Natural, str]]
 
 
 class StreamsPage(NamedTuple):
     """A page of a partition's streams, all committed."""
 
-    partition: int
-    streams: tuple[StreamInfo, ...]
+    partition: Natural
+    streams: _Rows[StreamInfo]
     next_after: str
     """The `after` of the next page; empty on the last page. A short or empty page may still have a next
     one."""
+    first_versions: _Rows[tuple[str, Natural]] = ()
+    """The name and the first version of each of the streams that does not begin at version 1."""
+
+    @classmethod
+    def of(cls, partition: int, infos: Sequence[StreamInfo], next_after: str) -> StreamsPage:
+        """The page with these streams and their first versions."""
+        truncated = [(info.stream, info.first_version) for info in infos if info.first_version > 1]
+        return cls(partition, tuple(infos), next_after, tuple(truncated))
+
+    def infos(self) -> list[StreamInfo]:
+        """The streams, each with its `first_version`."""
+        first_versions = dict(self.first_versions)
+        return [info.beginning_at(first_versions.get(info.stream, 1)) for info in self.streams]
 
 
 class StatsPage(NamedTuple):
     """Statistics over one page of a partition's streams; the caller combines the pages. All are 0 for a
     page without streams."""
 
-    partition: int
-    stream_count: int
-    total_events: int
-    max_events_per_stream: int
-    oldest_update_us: int
-    newest_update_us: int
+    partition: Natural
+    stream_count: Natural
+    total_events: Natural
+    max_events_per_stream: Natural
+    oldest_update_us: Natural
+    newest_update_us: Natural
     next_after: str
     """As in `StreamsPage`."""
 
@@ -211,9 +233,9 @@ class StatsPage(NamedTuple):
 class Lag(NamedTuple):
     """The response to `ReadLag`. The count of a long backlog is an estimate, which is at least 1."""
 
-    partition: int
-    last_position: int
-    events: int
+    partition: Natural
+    last_position: Natural
+    events: Natural
     is_exact: bool
 
 
@@ -227,6 +249,32 @@ class ClusterView:
 @dataclass(slots=True, frozen=True)
 class Pong:
     """The response to `Ping`."""
+
+
+class Failure(NamedTuple):
+    """An error as it is sent. `fallbacks` are the codes of its base classes, nearest first, so that a
+    receiver which does not know `code` still learns whether the request had an effect."""
+
+    code: str
+    message: str
+    details: dict[str, Any]
+    fallbacks: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, error: AllsourceError) -> Failure:
+        """The message for an error."""
+        kind: type = type(error)
+        return new_tuple(cls, (error.code, error.message, error.details, _base_codes(kind)))
+
+    def error(self) -> AllsourceError:
+        """The error, as the most specific class that is known here."""
+        return AllsourceError.from_wire(self[:3], self.fallbacks)
+
+
+@cache
+def _base_codes(cls: type[AllsourceError]) -> tuple[str, ...]:
+    codes = [base.code for base in cls.__mro__ if issubclass(base, AllsourceError)]
+    return tuple([code for code in dict.fromkeys(codes) if code not in (cls.code, AllsourceError.code)])
 
 
 Result = (

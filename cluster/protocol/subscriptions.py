@@ -5,18 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from allsource.cluster.protocol.requests import (
-    TYPES_MAX,
-    WITH_NOTICES,
-    PageRead,
-    ReadPartition,
-    ReadStream,
-    ReadTag,
-    make_token,
-)
+from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage, current_history, lineage_in, stamped
+from allsource.storage.model.history import Lineage, current_history, lineage_in
 from allsource.storage.model.pages import Page as Page
 from allsource.storage.model.pages import newest_of as newest_of
 from allsource.storage.model.subscriptions import Selection, Span, Track
@@ -24,15 +16,10 @@ from allsource.storage.model.subscriptions import Selection, Span, Track
 _T = TypeVar("_T")
 
 
-def history_token(track: Track, history: int) -> str:
-    """The token with which a read is refused unless `history` is the current one. It names no entry."""
-    return make_token(track.partition, stamped(0, history))
-
-
-async def lineage_from(look: Callable[[str], Awaitable[object]], track: Track, known: Lineage) -> Lineage:
-    """`Feed.lineage` of a cluster. `look` makes a linearizable read of the track with the given token."""
+async def lineage_from(look: Callable[[int], Awaitable[object]], known: Lineage) -> Lineage:
+    """`Feed.lineage` of a cluster. `look` makes a linearizable read that names the given history."""
     try:
-        await look(history_token(track, current_history(known)))
+        await look(current_history(known))
     except HistoryChanged as changed:
         return lineage_in(changed.details)
     except NotFound:
@@ -41,30 +28,28 @@ async def lineage_from(look: Callable[[str], Awaitable[object]], track: Track, k
 
 
 def read_of(
-    track: Track, first: int, selection: Selection, limit: int, *, waits: bool = True, token: str = ""
-) -> ReadStream | ReadTag | ReadPartition:
-    """A local read of the track from `first` on. With `waits`, it is a long poll."""
-    prefix, types, not_types = selection.prefix, selection.types, selection.not_types
+    track: Track,
+    first: int,
+    selection: Selection,
+    limit: int,
+    *,
+    waits: bool = True,
+    history: int | None = None,
+) -> PageRead:
+    """A local read of the track from `first` on. With `waits`, it is a long poll. With a `history`, it
+    fails unless that is the current one."""
+    read: PageRead
     if track.kind == "stream":
-        return ReadStream(
-            track.name, first, limit, types=types, not_types=not_types, local=True, token=token, waits=waits
+        read = ReadStream(track.name, first, limit)
+    elif track.kind == "tag":
+        read = ReadTag(track.name, first, limit)
+    else:
+        read = ReadPartition(
+            track.partition, first, limit, prefix=selection.prefix, notices=selection.notices
         )
-    if track.kind == "tag":
-        return ReadTag(
-            track.name, first, limit, types=types, not_types=not_types, local=True, token=token, waits=waits
-        )
-    if selection.notices and not selection.matches_all:
-        not_types = (*not_types[: TYPES_MAX - 1], WITH_NOTICES)  # `span_of` applies the whole filter
-    return ReadPartition(
-        track.partition,
-        first,
-        limit,
-        prefix=prefix,
-        types=types,
-        not_types=not_types,
-        local=True,
-        token=token,
-        waits=waits,
+    not_types = selection.not_types[:TYPES_MAX]  # `span_of` applies the whole filter
+    return read._replace(
+        types=selection.types, not_types=not_types, local=True, waits=waits, history=history
     )
 
 

@@ -31,7 +31,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.grants import Rights, Role
 from allsource.node.admission.users import User
-from allsource.storage.model.append import TIME_MARK, deletion_in
+from allsource.storage.model.append import deletion_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.groups import group_owning, owner_of_mark
@@ -90,12 +90,14 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
         elif "{" in stream and (tag := tag_of(stream)) and not rights.append_tags.covers(tag):
             return MissingGrant("append", "tag", tag)
     for mark in request.marks:
-        if mark.name == TIME_MARK:
-            if "admin" not in rights.roles:
-                return MissingGrant("admin")
-        elif not rights.consume.covers(owner := owner_of_mark(mark.name)):
+        if not rights.consume.covers(owner := owner_of_mark(mark.name)):
             return MissingGrant("consume", "mark or group", owner)
-    return None
+    return _own_time(rights, request)
+
+
+def _own_time(rights: Rights, request: AppendRequest) -> MissingGrant | None:
+    """Only an admin may replace the leader's time."""
+    return None if request.timestamp_us is None or "admin" in rights.roles else MissingGrant("admin")
 
 
 def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGrant | None:
@@ -111,8 +113,8 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
         return MissingGrant("delete", "the system stream", stream)
     if not rights.delete_streams.covers(stream):
         return MissingGrant("delete", "stream", stream)
-    if request.marks and "admin" not in rights.roles:  # it brings its own time
-        return MissingGrant("admin")
+    if (lack := _own_time(rights, request)) is not None:
+        return lack
     if command != command.as_recorded():  # it can create the stream, or take versions and tag numbers
         return _append(rights, AppendRequest((request.parts[0]._replace(stream=stream),)))
     return None

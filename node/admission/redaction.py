@@ -76,9 +76,9 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
         if any(map(_is_hidden, slices)):
             return outcome._replace(slices=tuple(map(_blank, slices)))
     elif isinstance(outcome, StreamsPage):
-        visible = tuple(info for info in outcome.streams if info.stream[:1] != OWN)
+        visible = [info for info in outcome.infos() if info.stream[:1] != OWN]
         next_after = _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == OWN else outcome.next_after
-        return outcome._replace(streams=visible, next_after=next_after)
+        return StreamsPage.of(outcome.partition, visible, next_after)
     elif isinstance(outcome, ClusterView):
         return ClusterView(_public_status(outcome.value))
     return outcome
@@ -88,11 +88,7 @@ def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Resul
     """A page of a deletion stream without the records of streams that the user may not read."""
     if not isinstance(outcome, StreamPage):
         return outcome
-    slices = [
-        piece
-        for piece in outcome.slices
-        if piece.take and _may_read(rights, record_in(piece.chunk)[0].stream)
-    ]
+    slices = [piece for piece in outcome.slices if _may_read(rights, record_in(piece.chunk)[0].stream)]
     return outcome._replace(slices=tuple(slices))
 
 

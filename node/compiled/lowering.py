@@ -3,7 +3,8 @@
 Only declarations change, and every line keeps its number, so tracebacks match the source.
 
 - A constant becomes `Final`, which saves a lookup by name on each use.
-- A `NativeStruct` becomes a native class, whose fields are those of a C struct.
+- A `NativeStruct` becomes a native class, whose fields are those of a C struct. It keeps their types as
+  text, for `protocol.layout`.
 - The field types of other structs and of named tuples are quoted. Otherwise mypyc would reduce
   `Annotated[int, Meta(ge=0)]` to `int`, and msgspec would decode untrusted input without its bounds.
 - Exceptions stay ordinary classes.
@@ -87,7 +88,7 @@ def _lower_class(name: str, cls: ast.ClassDef, lines: _Lines) -> None:
 
 
 def _lower_struct(cls: ast.ClassDef, fields: list[ast.AnnAssign], lines: _Lines) -> None:
-    names, parameters, assignments = [], [], []
+    names, types, parameters, assignments = [], [], [], []
     for field in fields:
         name, type_ = ast.unparse(field.target), ast.unparse(field.annotation)
         parameter, value = ast.unparse(field), name
@@ -96,11 +97,14 @@ def _lower_struct(cls: ast.ClassDef, fields: list[ast.AnnAssign], lines: _Lines)
                 parameter = f"{name}: {type_} | None = None"
                 value = f"{ast.unparse(factory)}() if {name} is None else {name}"
         names.append(name)
+        types.append(type_)
         parameters.append(parameter)
         assignments.append(f"self.{name} = {value}")
         lines.replace(field, f"{name}: {type_}")
     lines.edit(cls, r"\(NativeStruct.*\)", "(LoweredStruct)")
-    lines.edit(fields[0], "^    ", f"    __struct_fields__ = {tuple(names)}; ")
+    lines.edit(
+        fields[0], "^    ", f"    __struct_fields__ = {tuple(names)}; __struct_types__ = {tuple(types)}; "
+    )
     lines.put_below(
         cls, f"    def __init__(self, {', '.join(parameters)}) -> None: {'; '.join(assignments)}"
     )

@@ -28,7 +28,7 @@ _BY_FOLDER = {
     " link_health log messages multiraft progress quorum reads"
     " reassignment syncs validation",
     "cluster.membership": "clocks leader_hints liveness registry replica_names router",
-    "cluster.protocol": "codec fast_decode frames message_codec node_session payload session",
+    "cluster.protocol": "codec fast_decode frames layout message_codec node_session payload session",
     "cluster.shell": "replica",
     "cluster.sockets": "connection",
     "cluster.transport": "link peers server_connection",

@@ -16,6 +16,7 @@ class LoweredStruct:
     """The base class of a lowered `NativeStruct`. It compares, copies and prints like the original."""
 
     __struct_fields__: ClassVar[tuple[str, ...]] = ()
+    __struct_types__: ClassVar[tuple[str, ...]] = ()
 
     def __reduce__(self) -> tuple[type[object], tuple[object, ...]]:
         return type(self), tuple([getattr(self, name) for name in self.__struct_fields__])

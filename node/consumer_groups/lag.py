@@ -16,18 +16,14 @@ from allsource.cluster.protocol.requests import (
     Lag,
     ListStreams,
     MarkState,
-    PartitionPage,
     ReadLag,
     ReadMark,
-    ReadPartition,
     ReadRequest,
     ReadStream,
     StreamPage,
     StreamsPage,
     of_types,
 )
-from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.group_filter import EVERYTHING, GroupFilter, definition_in
 from allsource.storage.model.groups import (
     CREATED,
@@ -113,10 +109,6 @@ class GroupLags:
             assert isinstance(mark, MarkState)
             if isinstance(answer, Lag):
                 lags[mark.partition] = answer.events
-            elif isinstance(answer, PartitionPage):
-                lags[mark.partition] = max(0, answer.last_position - mark.position)
-            elif isinstance(answer, InvalidRequest):  # an older node cannot count
-                ask(ReadPartition(mark.partition, NUMBER_MAX, limit=1, local=True), reply=counted)
 
         if isinstance(mark, MarkState):
             ask(ReadLag.of(mark.partition, mark.position, wanted, local=True), reply=counted)

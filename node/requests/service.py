@@ -364,6 +364,8 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
     if isinstance(request, PageRead):
         if request.waits and not request.local:
             raise InvalidRequest("only a local read can wait for new events; a linearizable read cannot")
+        if request.history is not None and request.token:
+            raise InvalidRequest("a read can have a token or name a history, but not both")
         if request.types or request.not_types:
             _check_types(request.types)
             _check_types(request.not_types)

@@ -52,6 +52,7 @@ from allsource.storage.model.errors import (
     Rejected,
     ShuttingDown,
     Unavailable,
+    UpgradeRequired,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
@@ -162,10 +163,8 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             return RetryAction.LATER
         case Unavailable():
             return RetryAction.LATER
-        case AccessDenied() if (
-            call.may_have_happened
-        ):  # a grant was revoked, so the rejection proves nothing
-            return RetryAction.LATER
+        case AccessDenied() | UpgradeRequired() if call.may_have_happened:
+            return RetryAction.LATER  # a grant was revoked or an older node leads: that proves nothing
         case WrongExpectedVersion() | WrongExpectedTag() | MarkRefused():
             return (
                 RetryAction.SETTLE

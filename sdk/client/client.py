@@ -34,7 +34,7 @@ from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.client.consuming.store import Access
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
-from allsource.client.errors import ClientClosed, outdated_nodes
+from allsource.client.errors import ClientClosed
 from allsource.client.feed import ClientFeed
 from allsource.client.inflight import InflightLimit
 from allsource.client.opening import (
@@ -73,10 +73,9 @@ from allsource.storage.model.append import (
     deletion_request,
     partition_of_append,
     policy_request,
-    with_time,
 )
 from allsource.storage.model.arguments import flag, whole_number
-from allsource.storage.model.errors import AccessDenied, InvalidRequest, NotFound
+from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
@@ -281,7 +280,7 @@ class Client:
         packed = queries.packed_parts("parts", parts, compress=self._compress)
         request = queries.append_of(packed, expected_tag, marks)
         if timestamp is not None:
-            request = with_time(request, max(0, as_microseconds(timestamp)))
+            request = request._replace(timestamp_us=max(0, as_microseconds(timestamp)))
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
@@ -399,13 +398,7 @@ class Client:
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
-        try:
-            return await self._append(dispatcher, request, partition, wait_s, as_is=True)
-        except (InvalidRequest, AccessDenied) as error:
-            if repr(request.parts[0].stream) not in error.message:
-                raise
-        # A node of release 0.2 took the request for an append to a reserved stream.
-        raise outdated_nodes(await self.cluster())
+        return await self._append(dispatcher, request, partition, wait_s, as_is=True)
 
     def _append(
         self,
@@ -767,11 +760,16 @@ class Client:
 
     @property
     def _feed(self) -> ClientFeed:
-        return ClientFeed(self._open_dispatcher, self)
+        return ClientFeed(self._open_dispatcher, partial(self._start, wait_s=self._timeout_s))
 
     @property
     def _access(self) -> Access:
         return Access(self, self._feed, self._beat, self._count_lag)
+
+    async def _read_notice(self, partition: int, position: int, prefix: str) -> PartitionEvents:
+        read = ReadPartition(partition, position, 1, prefix=prefix, notices=True)
+        call = await self._start(read, self._timeout_s)
+        return unpacking.partition_events(await call.future, call)
 
     async def _count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
         call = await self._start(ReadLag.of(partition, position, wanted), self._timeout_s)

@@ -49,7 +49,7 @@ class Listener(Protocol):
         ...
 
     def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
-        """A call exceeds a limit of this node and was not sent."""
+        """A call was not sent: it exceeds a limit of this node, or needs a newer one."""
         ...
 
     def lost(self, connection: NodeConnection, why: Exception) -> None:

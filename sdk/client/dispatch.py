@@ -21,7 +21,7 @@ from allsource.client.routes import Routes
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
 
 SWEEP_S = 0.02
 """The accuracy of deadlines and retry delays."""
@@ -239,8 +239,11 @@ class Dispatcher:
             raise ProtocolError("malformed", f"unexpected response {type(outcome).__name__} to {name}")
 
     def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
-        call.connection = None
-        self._settle(call, error)
+        if isinstance(error, UpgradeRequired):  # a newer node may have received an earlier attempt
+            self._failed(call, error, connection)
+        else:
+            call.connection = None
+            self._settle(call, error)
 
     def lost(self, connection: NodeConnection, why: Exception) -> None:
         routes, node_id = self.routes, connection.node_id

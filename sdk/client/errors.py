@@ -7,11 +7,7 @@ the same event ids. Reads never raise `OutcomeUnknown`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
-from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
-from allsource.storage.model.errors import Rejected, Unavailable, UpgradeRequired
+from allsource.storage.model.errors import Rejected, Unavailable
 
 
 class ConnectionRefused(Rejected):
@@ -33,16 +29,3 @@ class UnreadableAnswer(Unavailable):
     """A node's response to a read did not contain valid events. The connection was closed."""
 
     code = "unreadable_answer"
-
-
-def outdated_nodes(view: Mapping[str, Any]) -> UpgradeRequired:
-    """The error for a deletion that a node of release 0.2 has rejected. Such a node's own view of the
-    cluster reports no log formats, so it reveals only itself."""
-    reported = [node for node in view["nodes"] if "log_format" in node]
-    outdated = [node["id"] for node in reported if (node["log_format"] or 0) < FORMAT_WITH_DELETIONS]
-    nodes = outdated if reported else [view["node"]]
-    return UpgradeRequired(
-        f"deletion needs a version that supports it on every member; upgrade {', '.join(nodes) or 'them'}. "
-        "Nothing was removed",
-        nodes=nodes,
-    )

@@ -137,7 +137,8 @@ async def collect(
         events += found.events
         end, deleted = end or newest_of(page), deleted + found.deleted
         is_last = not page.next_from or (read.forward and page.next_from > end)
-        is_enough = (events or not page.slices or _is_filtered(read)) if one_page else len(events) >= limit
+        is_emptied = not events and (page.slices or page.deleted) and not _is_filtered(read)
+        is_enough = not is_emptied if one_page else len(events) >= limit
         if is_last or is_enough:
             if (len(events), deleted) == (len(found.events), found.deleted):
                 return found

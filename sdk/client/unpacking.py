@@ -14,14 +14,12 @@ from allsource.client.errors import UnreadableAnswer
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
-    WITH_NOTICES,
     ChunkSlice,
     PageRead,
     PartitionPage,
     ReadPartition,
     StreamPage,
     TagPage,
-    deletion_summary,
     of_types,
 )
 from allsource.storage.model.answers import StreamInfo, with_removals
@@ -38,10 +36,7 @@ bound."""
 
 def stream_events(page: StreamPage, call: Call) -> StreamEvents:
     """A page of a stream, unpacked."""
-    events, slices = wanted_of(page, call), page.slices
-    if slices and slices[-1].take:  # the common case: no summary of deletions
-        return StreamEvents(new_tuple(StreamInfo, page[:5]), events, page.next_from)
-    return StreamEvents(info_of(page), events, page.next_from, page.deleted)
+    return StreamEvents(info_of(page), wanted_of(page, call), page.next_from, page.deleted)
 
 
 def partition_events(page: PartitionPage, call: Call) -> PartitionEvents:
@@ -71,7 +66,7 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
     """The page without its deletion records, unless the call asked for them or for system streams."""
     asked = call.request
     assert isinstance(asked, ReadPartition)
-    if asked.prefix[:1] == OWN or WITH_NOTICES in asked.not_types:
+    if asked.prefix[:1] == OWN or asked.notices:
         return page
     slices = [piece for piece in page.slices if not is_unlisted(piece.stream)]
     return page if len(slices) == len(page.slices) else page._replace(slices=tuple(slices))
@@ -79,10 +74,10 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
 
 def info_of(page: StreamPage) -> StreamInfo:
     """The stream metadata in a page."""
-    info = StreamInfo(page.stream, page.partition, page.current_version, page.created_us, page.updated_us)
-    if (removals := page.removals) is not None:
-        return with_removals(info, removals)
-    return info.beginning_at(page.first_version)
+    info: StreamInfo = new_tuple(StreamInfo, page[:5])
+    if page.removals is not None:
+        return with_removals(info, page.removals)
+    return info if page.first_version == 1 else info.beginning_at(page.first_version)
 
 
 def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Event]:
@@ -105,12 +100,6 @@ def checked(page: PartitionPage, call: Call) -> PartitionPage:
 
 def _check_slices(slices: Sequence[ChunkSlice]) -> None:
     raw = 0
-    if (
-        slices
-        and not slices[-1].take
-        and slices[-1] == deletion_summary(slices[-1].skip, slices[-1].first_version)
-    ):
-        slices = slices[:-1]
     for piece in slices:
         skip, take, chunk = piece.skip, piece.take, piece.chunk
         count, raw_size, codec = chunk.count, chunk.raw_size, chunk.codec

@@ -45,12 +45,12 @@ class AppendResult(NamedTuple):
     if they share none. Its other events have the preceding numbers. Pass it as the next `expected_tag`.
     """
 
-    partition: int
-    index: int  # type: ignore[assignment]  # a field, not tuple.index
+    partition: Natural
+    index: Natural  # type: ignore[assignment]  # a field, not tuple.index
     """Log index of its entry, 0 where there is no log (PostgreSQL without a cluster). In a cluster, its
     high bits hold the id of the history (`history.stamped`)."""
-    first_position: int
-    last_position: int
+    first_position: Natural
+    last_position: Natural
     streams: tuple[AppendedStream, ...]
     duplicate: bool
     tag_number: Natural = 0
@@ -89,10 +89,10 @@ class StreamInfo(NamedTuple):
     """The metadata of a stream. Times are microseconds since 1970 (UTC), also available as `datetime`."""
 
     stream: str
-    partition: int
-    current_version: int
-    created_us: int
-    updated_us: int
+    partition: Natural
+    current_version: Natural
+    created_us: Natural
+    updated_us: Natural
 
     @property
     def created_at(self) -> datetime:
@@ -129,10 +129,10 @@ class _TruncatedStreamInfo(StreamInfo):
 class Removals(NamedTuple):
     """What was removed from a stream. The value changes whenever more is removed."""
 
-    first_version: int = 1
+    first_version: Natural = 1
     is_truncated: bool = False
     """Whether the beginning is missing. That is not so for a stream that was deleted and reopened."""
-    erased: int = 0
+    erased: Natural = 0
     """How many of the remaining events are erased."""
 
     @classmethod

@@ -77,7 +77,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import JSON, SAME_ID, Events, too_many_events
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
 from allsource.storage.model.partition import (
     DELETIONS,
     DOT_SEGMENTS,
@@ -93,8 +93,6 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
 
-TIME_MARK = "$time"
-"""See `with_time`."""
 SKIPPED_TYPE = "$Skipped"
 """See `skipped_versions`."""
 MARKS_MAX = 1024
@@ -131,13 +129,15 @@ class AppendRequest(NamedTuple):
     one is created for every append.
 
     `expected_tag` is the number of the newest event under the streams' tag, or `ANY`. `partition` is
-    required if there are no streams, and is otherwise -1.
+    required if there are no streams, and is otherwise -1. `timestamp_us` replaces the leader's time, to
+    import history.
     """
 
     parts: tuple[AppendPart, ...]
-    expected_tag: int = ANY
+    expected_tag: Annotated[int, msgspec.Meta(ge=ANY, le=NUMBER_MAX)] = ANY
     marks: tuple[Mark, ...] = ()
-    partition: int = -1
+    partition: Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)] = -1
+    timestamp_us: Natural | None = None
 
     def data_bytes(self) -> int:
         """The size of its events on the wire, in bytes."""
@@ -243,7 +243,7 @@ def deletion_in(request: AppendRequest) -> Deletion | None:
     """The deletion command that an untrusted append carries, if any. Raises `InvalidRequest`."""
     if not any(part.stream.startswith(DELETIONS) for part in request.parts):
         return None
-    part, marks = request.parts[0], without_time(request).marks
+    part, marks = request.parts[0], request.marks
     if len(request.parts) > 1 or marks or part.expected != ANY or request.expected_tag != ANY:
         raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
     return command_in(part.chunks)
@@ -257,21 +257,9 @@ def policy_request(policies: Policies, event_id: bytes, version: int) -> AppendR
 def policies_set_by(request: AppendRequest) -> Policies:
     """The policies in an untrusted append to `POLICY_STREAM`. Raises `InvalidRequest`."""
     part = request.parts[0]
-    is_alone = len(request.parts) == 1 and not request.marks and part.stream == POLICY_STREAM
-    return policies_in(part.chunks if is_alone and part.expected != EXISTS else ())
-
-
-def with_time(request: AppendRequest, timestamp_us: int) -> AppendRequest:
-    """The request, asking the leader to give its events this timestamp. The time travels as a reserved
-    mark, which a leader that cannot honour it rejects."""
-    return request._replace(marks=(*request.marks, Mark(TIME_MARK, timestamp_us, 0)))
-
-
-def without_time(request: AppendRequest) -> AppendRequest:
-    """The inverse of `with_time`. Any other request is returned as it is."""
-    if request.marks and request.marks[-1].name == TIME_MARK and request.parts:
-        return request._replace(marks=request.marks[:-1])
-    return request
+    is_alone = len(request.parts) == 1 and not request.marks and request.timestamp_us is None
+    is_valid = is_alone and part.stream == POLICY_STREAM and part.expected != EXISTS
+    return policies_in(part.chunks if is_valid else ())
 
 
 def partition_of_append(request: AppendRequest, partition_count: int) -> int:
@@ -311,6 +299,8 @@ def _check_deletion(request: AppendRequest, partition_count: int) -> None:
 def _partition_of_marks(request: AppendRequest, partition_count: int) -> int:
     if not request.marks:
         raise InvalidRequest("an append needs at least one stream")
+    if request.timestamp_us is not None:
+        raise InvalidRequest("an append that only moves marks cannot have a timestamp")
     if not 0 <= request.partition < partition_count:
         raise InvalidRequest(
             f"an append that only moves marks needs a partition from 0 to {partition_count - 1}, not"

@@ -44,6 +44,7 @@ An append has exactly three outcomes: committed (no error), `Rejected` or `Outco
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, ClassVar
 
 PEERS_GO_ON = (
@@ -57,9 +58,6 @@ BEGIN_ANEW = (
     " the newest checkpoint that was copied elsewhere (one on the same file system shares its files)"
 )
 """Advice that ends a message about corruption of a whole store."""
-
-_SUBCODE = "subcode"
-"""On the wire, the detail that holds the code of a subclass which older releases do not know."""
 
 
 class AllsourceError(Exception):
@@ -87,12 +85,12 @@ class AllsourceError(Exception):
         return [self.code, self.message, self.details]
 
     @staticmethod
-    def from_wire(value: Any) -> AllsourceError:
-        """The error that `to_wire` described; an unknown code becomes `OutcomeUnknown`."""
+    def from_wire(value: Any, fallbacks: Iterable[str] = ()) -> AllsourceError:
+        """The error that `to_wire` described. If its code is unknown, it has the class of the first known
+        code in `fallbacks`, or else is an `OutcomeUnknown`."""
         match value:
             case [str() as code, str() as message, dict() as details]:
-                details = dict(details)
-                cls = _BY_CODE.get(str(details.pop(_SUBCODE, ""))) or _BY_CODE.get(code, OutcomeUnknown)
+                cls = _BY_CODE.get(code) or next(filter(None, map(_BY_CODE.get, fallbacks)), OutcomeUnknown)
                 error = cls.__new__(cls)
                 AllsourceError.__init__(error, message, **{str(k): v for k, v in details.items()})
                 return error
@@ -134,10 +132,6 @@ class HistoryChanged(InvalidRequest):
     """The cursor or consistency token is of another store, or of events that a restore or recovery lost."""
 
     code = "history_changed"
-
-    def to_wire(self) -> list[Any]:
-        """Travels as `invalid`: release 0.2 would take an unknown code for a reason to retry."""
-        return [InvalidRequest.code, self.message, {**self.details, _SUBCODE: self.code}]
 
 
 class WrongExpectedVersion(Rejected):
@@ -212,12 +206,6 @@ class StreamDeleted(Rejected):
         super().__init__(
             f"stream {stream!r} was deleted forever; use another name", stream=stream, **details
         )
-
-    def to_wire(self) -> list[Any]:
-        """Travels as `not_found`: release 0.2 would take an unknown code for a reason to retry. Its
-        subscriptions would take `not_found` for an empty stream, so a long poll gets `invalid`."""
-        code = InvalidRequest.code if self.details.get("long_poll") else NotFound.code
-        return [code, self.message, {**self.details, _SUBCODE: self.code}]
 
 
 class EventsDeleted(Rejected):

@@ -15,6 +15,10 @@ from msgspec.structs import astuple
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """A non-negative 63-bit integer. Typed decoding rejects other values."""
 
+PARTITION_MAX = 65_535
+"""A record's header has 16 bits for the partition."""
+Partition = Annotated[int, msgspec.Meta(ge=0, le=PARTITION_MAX)]
+
 new_tuple = tuple.__new__
 """`new_tuple(cls, fields)` creates a `NamedTuple` in half the time of its constructor. Use it for
 per-append and per-event objects. It does not check the number of fields."""

@@ -8,16 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from functools import cached_property, partial
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from msgspec import DecodeError, Raw, msgpack
+from msgspec import DecodeError, Meta, Raw, msgpack
 
 from allsource.config import compat
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.batches import Origin, StoredBatch
 from allsource.storage.model.chunks import PLAIN, Chunk, PackedEvent, decode_chunk, unpack_chunk
 from allsource.storage.model.events import Event
+from allsource.storage.model.history import HISTORY_MAX
 from allsource.storage.model.packing import Natural, new_tuple, pack
+
+TYPES_MAX = 256
+"""Event types that one read may name in `types`, and in `not_types`."""
+ROWS_MAX = 131_072
+"""The most items in an array of a result."""
+
+Types = Annotated[tuple[str, ...], Meta(max_length=TYPES_MAX)]
+_History = Annotated[int, Meta(ge=0, le=HISTORY_MAX)]
 
 
 class ReadStream(NamedTuple):
@@ -31,45 +40,46 @@ class ReadStream(NamedTuple):
     * `waits`: long poll, for a local forward read. If there is no event at or after `from_version`, respond
       when one arrives, or shortly before the deadline. This also waits for a stream that does not exist,
       and reports it with version 0.
+    * `history`: the history that a subscription follows, in place of a `token`. The read fails with
+      `HistoryChanged` unless it is the partition's current one.
     """
 
     stream: str
-    from_version: int = 0
-    limit: int = 100
+    from_version: Natural = 0
+    limit: Natural = 100
     forward: bool = True
-    types: tuple[str, ...] = ()
-    not_types: tuple[str, ...] = ()
-    until_us: int = 0
+    types: Types = ()
+    not_types: Types = ()
+    until_us: Natural = 0
     local: bool = False
     token: str = ""
     waits: bool = False
+    history: _History | None = None
 
 
 class ReadPartition(NamedTuple):
     """Read a partition's committed events by position.
 
     A `from_position` of 0 starts at the first event, or at the newest if the read is backward. `prefix`
-    selects streams by the start of their names, and `since_us` events from this time on. The other fields
-    are as in `ReadStream`.
+    selects streams by the start of their names, and `since_us` events from this time on. With `notices`, a
+    filtered read also returns the deletion records of the streams with the prefix. The other fields are as
+    in `ReadStream`.
     """
 
-    partition: int
-    from_position: int = 0
-    limit: int = 1000
+    partition: Natural
+    from_position: Natural = 0
+    limit: Natural = 1000
     forward: bool = True
     prefix: str = ""
-    types: tuple[str, ...] = ()
-    not_types: tuple[str, ...] = ()
-    since_us: int = 0
-    until_us: int = 0
+    types: Types = ()
+    not_types: Types = ()
+    since_us: Natural = 0
+    until_us: Natural = 0
     local: bool = False
     token: str = ""
     waits: bool = False
-
-
-WITH_NOTICES = "$WithNotices"
-"""Among a `ReadPartition`'s `not_types`, it also selects the deletion records of the streams with its
-`prefix`. It is no field, because a node of 0.2 rejects a request with further fields."""
+    history: _History | None = None
+    notices: bool = False
 
 
 class ReadTag(NamedTuple):
@@ -80,14 +90,15 @@ class ReadTag(NamedTuple):
     """
 
     tag: str
-    from_number: int = 0
-    limit: int = 100
+    from_number: Natural = 0
+    limit: Natural = 100
     forward: bool = True
-    types: tuple[str, ...] = ()
-    not_types: tuple[str, ...] = ()
+    types: Types = ()
+    not_types: Types = ()
     local: bool = False
     token: str = ""
     waits: bool = False
+    history: _History | None = None
 
 
 PageRead = ReadStream | ReadPartition | ReadTag
@@ -99,8 +110,6 @@ class ChunkSlice(NamedTuple):
 
     `first_version`, `first_position` and `first_tag_number` (0 without a tag) are those of the chunk's
     first event, even if that one is skipped.
-
-    A page's last slice may be a `deletion_summary` instead.
     """
 
     stream: str
@@ -137,26 +146,7 @@ class CachedSlices(tuple[ChunkSlice, ...]):
         return Raw(pack(tuple(self)))
 
 
-_NO_EVENTS = Chunk(0, 1, PLAIN, b"\x90")
-
-
-def deletion_summary(deleted: int, first_version: int = 1) -> ChunkSlice:
-    """The slice without events that ends a page which deletions affect. It holds the number of `deleted`
-    events that the page passed over, and the stream's first version. Clients of 0.2 reject it."""
-    return ChunkSlice("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
-
-
-def removals_summary(removals: Removals) -> ChunkSlice:
-    """The `deletion_summary` for a read of only a stream's metadata, which also has its removals."""
-    first_version, is_truncated, erased = removals
-    return ChunkSlice("", first_version, 1 + is_truncated, erased, 0, 0, 0, _NO_EVENTS)
-
-
-def _summary_in(slices: Sequence[ChunkSlice]) -> ChunkSlice:
-    return slices[-1] if slices and not slices[-1].chunk.count else _NOTHING_DELETED
-
-
-_NOTHING_DELETED = deletion_summary(0)
+_Slices = Annotated[tuple[ChunkSlice, ...], Meta(max_length=ROWS_MAX)]
 
 
 class StreamPage(NamedTuple):
@@ -168,31 +158,19 @@ class StreamPage(NamedTuple):
     """
 
     stream: str
-    partition: int
-    current_version: int
-    created_us: int
-    updated_us: int
-    next_from: int
+    partition: Natural
+    current_version: Natural
+    created_us: Natural
+    updated_us: Natural
+    next_from: Natural
     forward: bool
-    slices: tuple[ChunkSlice, ...]
-
-    @property
-    def deleted(self) -> int:
-        """How many deleted events lie between the requested start and the end of this page."""
-        return _summary_in(self.slices).skip
-
-    @property
-    def first_version(self) -> int:
-        """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
-        return _summary_in(self.slices).first_version
-
-    @property
-    def removals(self) -> Removals | None:
-        """What was removed from the stream, if the page has a `removals_summary`."""
-        piece = _summary_in(self.slices)
-        if not piece.first_position:
-            return None
-        return Removals(piece.first_version, piece.first_position > 1, piece.first_tag_number)
+    slices: _Slices
+    deleted: Natural = 0
+    """How many deleted events lie between the requested start and the end of this page."""
+    first_version: Natural = 1
+    """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
+    removals: Removals | None = None
+    """What was removed from the stream. Only a read with a `limit` of 0 reports it."""
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
@@ -205,19 +183,16 @@ class PartitionPage(NamedTuple):
     `slices` as in `StreamPage`.
     """
 
-    partition: int
-    last_position: int
-    next_from: int
+    partition: Natural
+    last_position: Natural
+    next_from: Natural
     """Where the next page starts; no matching event lies between this page and that position. At the end of
     the partition, or at `until_us`, it is `last_position + 1` for a forward read and 0 for a backward one.
     """
     forward: bool
-    slices: tuple[ChunkSlice, ...]
-
-    @property
-    def deleted(self) -> int:
-        """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
-        return _summary_in(self.slices).skip
+    slices: _Slices
+    deleted: Natural = 0
+    """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
@@ -248,20 +223,16 @@ class PartitionPage(NamedTuple):
 class TagPage(NamedTuple):
     """A page of a tag's events by number; `last_number` is the newest committed one.
 
-    `slices` and `next_from` as in `StreamPage`.
+    `slices`, `next_from` and `deleted` as in `StreamPage`.
     """
 
     tag: str
-    partition: int
-    last_number: int
-    next_from: int
+    partition: Natural
+    last_number: Natural
+    next_from: Natural
     forward: bool
-    slices: tuple[ChunkSlice, ...]
-
-    @property
-    def deleted(self) -> int:
-        """As in `StreamPage`."""
-        return _summary_in(self.slices).skip
+    slices: _Slices
+    deleted: Natural = 0
 
     def events(self) -> list[Event]:
         """The events of its slices in reading order (descending if the read was backward)."""

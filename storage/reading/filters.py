@@ -10,7 +10,6 @@ from collections.abc import Collection
 
 from allsource.storage.model.deletions import record_in
 from allsource.storage.model.entry import Entry, Part, PlacedPart
-from allsource.storage.model.pages import WITH_NOTICES
 from allsource.storage.model.partition import DELETIONS
 
 
@@ -20,12 +19,16 @@ class Filter:
     __slots__ = ("_not_types", "_notices", "_prefix", "_types", "matches_all")
 
     def __init__(
-        self, types: Collection[str] = (), not_types: Collection[str] = (), prefix: str = ""
+        self,
+        types: Collection[str] = (),
+        not_types: Collection[str] = (),
+        prefix: str = "",
+        notices: bool = False,
     ) -> None:
         self._types = frozenset(types)
         self._not_types = frozenset(not_types)
         self._prefix = prefix
-        self._notices = WITH_NOTICES in self._not_types
+        self._notices = notices
         self.matches_all = not (types or not_types or prefix)
 
     def wants(self, part: Part) -> bool:

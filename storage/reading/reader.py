@@ -24,7 +24,6 @@ from allsource.storage.model.pages import (
     ReadTag,
     StreamPage,
     TagPage,
-    removals_summary,
 )
 from allsource.storage.model.partition import OWN, POLICY_STREAM
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
@@ -101,23 +100,24 @@ class LogReader:
         is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
         if is_cacheable and (slices := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
             return new_tuple(
-                StreamPage, (*info, first + limit if first + limit <= last else 0, True, slices)
+                StreamPage, (*info, first + limit if first + limit <= last else 0, True, slices, 0, 1, None)
             )
         axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, deletions)
         if is_cacheable and limit:
             next_from = self._rereads.forward(page, axis, first, last)
         else:
             if state.forever and request.waits:
-                raise StreamDeleted(stream, long_poll=True)
+                raise StreamDeleted(stream)
             if not request.waits:
                 state.check_readable(stream, info.current_version)
             if not request.limit and state is not INTACT:
                 removals = Removals.of(state.first_version, state.deleted_at, state.erased)
-                return StreamPage(*info, 0, request.forward, (removals_summary(removals),))
+                return StreamPage(*info, 0, request.forward, (), 0, state.first_version, removals)
             next_from = _collect(
                 page, axis, request.forward, request.from_version, last, state.first_version
             )
-        return new_tuple(StreamPage, (*info, next_from, request.forward, page.finish(state.first_version)))
+        rest = next_from, request.forward, tuple(page.slices), page.deleted, state.first_version, None
+        return new_tuple(StreamPage, (*info, *rest))
 
     # -- a tag
 
@@ -127,7 +127,9 @@ class LogReader:
         last = self._last_number(partition, request.tag, bound)
         page = self._page(partition, request, self.deletions.at(partition, bound))
         next_from = _collect(page, axis, request.forward, request.from_number, last)
-        return TagPage(request.tag, partition, last, next_from, request.forward, page.finish())
+        return TagPage(
+            request.tag, partition, last, next_from, request.forward, tuple(page.slices), page.deleted
+        )
 
     def _last_number(self, partition: int, tag: str, bound: int) -> int:
         head = self._log.tag_head(partition, tag)
@@ -159,7 +161,9 @@ class LogReader:
         """A page of the partition's events, forward or backward from a position."""
         partition, wanted = request.partition, request.from_position
         last = self.last_position(partition, bound)
-        page = self._page(partition, request, self.deletions.at(partition, bound), request.prefix)
+        page = self._page(
+            partition, request, self.deletions.at(partition, bound), request.prefix, request.notices
+        )
         scan = Scan(
             self._log,
             self._entries,
@@ -173,14 +177,19 @@ class LogReader:
             next_from = scan.forward(max(wanted, 1), last)
         else:
             next_from = scan.backward(min(wanted or last, last))
-        return PartitionPage(partition, last, next_from, request.forward, page.finish())
+        return PartitionPage(partition, last, next_from, request.forward, tuple(page.slices), page.deleted)
 
     def _page(
-        self, partition: int, request: PageRead, deletions: DeletionView | None, prefix: str = ""
+        self,
+        partition: int,
+        request: PageRead,
+        deletions: DeletionView | None,
+        prefix: str = "",
+        notices: bool = False,
     ) -> PageBuilder:
         wanted = EVERYTHING
         if request.types or request.not_types or prefix:
-            wanted = Filter(request.types, request.not_types, prefix)
+            wanted = Filter(request.types, request.not_types, prefix, notices)
         return PageBuilder(
             self._entries,
             partition,

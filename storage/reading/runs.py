@@ -24,7 +24,7 @@ from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart, is
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.pages import ChunkSlice, deletion_summary
+from allsource.storage.model.pages import ChunkSlice
 from allsource.storage.model.partition import tag_of
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
@@ -128,12 +128,6 @@ class PageBuilder:
     def is_full(self) -> bool:
         """Whether the page has reached one of its limits."""
         return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
-
-    def finish(self, first_version: int = 1) -> tuple[ChunkSlice, ...]:
-        """The slices of the response."""
-        if self.deleted or first_version > 1:
-            self.slices.append(deletion_summary(self.deleted, first_version))
-        return tuple(self.slices)
 
     def covers(self, entry: Entry, placed: PlacedPart) -> bool:
         """Like `Filter.wants`, with the notices that were asked for. A filler counts too, because it is

@@ -206,7 +206,7 @@ class GroupControl:
             try:
                 counted = await self._count_lag(partition, position, stored or EVERYTHING)
                 newest = counted.last_position
-            except (InvalidRequest, AccessDenied):  # an older node, or a user who may not read the events
+            except AccessDenied:  # a user who may not read the events
                 counted, newest = None, await self._ends.newest(Track("partition", partition))
             progress = GroupPartition(partition, holders.get(partition, ""), position, newest)
             progress._counted = counted

@@ -10,7 +10,7 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Grant
 from allsource.node.admission.users import User
-from allsource.storage.model.append import append_part, with_time
+from allsource.storage.model.append import append_part
 from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands, cli, event, lines
 
@@ -67,8 +67,8 @@ def test_only_an_admin_may_choose_the_time():
     writer = User("writer", grants=(Grant(frozenset({"append", "consume"})),))
     admin = User("admin", grants=(*writer.grants, Grant(frozenset({"admin"}))))
     assert refusal(writer, request) is None
-    assert refusal(writer, with_time(request, 1)).details["role"] == "admin"
-    assert refusal(admin, with_time(request, 1)) is None
+    assert refusal(writer, request._replace(timestamp_us=1)).details["role"] == "admin"
+    assert refusal(admin, request._replace(timestamp_us=1)) is None
 
 
 def test_a_foreign_object_becomes_the_data_as_it_is_written(cli):

@@ -195,10 +195,9 @@ async def test_a_tombstone_ends_a_waiting_subscription(client):
     async with client.subscribe(stream="a") as subscription:
         await until_caught_up(subscription)
         await client.delete("a", forever=True)
-        with pytest.raises(StreamDeleted) as raised:
+        with pytest.raises(StreamDeleted):
             async with asyncio.timeout(20):  # shorter than a long poll
                 await anext(aiter(subscription))
-    assert raised.value.to_wire()[0] == "invalid", "release 103af6a ignores `not_found` in a subscription"
 
 
 @pytest.mark.parametrize(

@@ -151,7 +151,7 @@ STRANGE = [
     append([], marks=[["m", 1, 1]]),
     append([], marks=[["m", 1, 1]], partition=8),
     append([]),
-    [5000, 99, "what?"],
+    [5000, Op.ERROR, "what?"],
     [-1, Op.DESCRIBE_CLUSTER],
     ["soon", Op.DESCRIBE_CLUSTER],
 ]

@@ -102,7 +102,7 @@ async def answers_of(cluster: Cluster, node: str, items: list[RequestItem]) -> d
             done.set()
 
     for number, timeout_ms, request in items:
-        if isinstance(request, InvalidRequest):
+        if isinstance(request, AllsourceError):
             answered(number, request)
         else:
             cluster.members[node].submit(

@@ -17,7 +17,6 @@ from allsource.cluster.protocol.subscriptions import (
     Page,
     deleted_at,
     fetch,
-    history_token,
     lineage_from,
     newest_of,
     read_of,
@@ -98,7 +97,7 @@ class ServiceFeed:
     async def follow(
         self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
-        asked = read_of(track, first, selection, limit, waits=waits, token=history_token(track, history))
+        asked = read_of(track, first, selection, limit, waits=waits, history=history)
         ask = partial(self._ask, timeout_ms=WAIT_MS, place=(track, first))
         try:
             page = await fetch(ask, asked)
@@ -151,7 +150,7 @@ class ServiceFeed:
             return deleted_at(missing)
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        return await lineage_from(partial(self._read_event, track, NUMBER_MAX), track, known)
+        return await lineage_from(partial(self._read_event, track, NUMBER_MAX), known)
 
     async def time_at(self, track: Track, number: int) -> int:
         """The time of the event at `number`. If the user may not see the partition's other streams, the
@@ -161,18 +160,18 @@ class ServiceFeed:
                 page = await self._read_event(track, number)
             except NotFound:
                 return NUMBER_MAX
-            if page.slices and page.slices[0].take:
+            if page.slices:
                 return page.slices[0].timestamp_us
             if not number < page.next_from <= newest_of(page):
                 return NUMBER_MAX
             number = page.next_from
 
-    async def _read_event(self, track: Track, number: int, token: str = "") -> Page:
+    async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
         """The event of this number, or the next one that the user may see."""
         asked = read_of(track, number, Selection(), 1)
         if not self._user_admission.allows(asked):
             asked = read_of(track, number, Selection(prefix=self._prefix, notices=True), 1)
-        page = await self._ask(asked._replace(local=False, token=token, waits=False), FIND_MS)
+        page = await self._ask(asked._replace(local=False, history=history, waits=False), FIND_MS)
         assert isinstance(page, Page)
         return page
 

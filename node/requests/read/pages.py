@@ -6,7 +6,6 @@ their statistics have their own size limit.
 
 from __future__ import annotations
 
-from allsource.cluster.protocol.listing import limit_of, rows_of
 from allsource.cluster.protocol.requests import (
     Lag,
     ListStreams,
@@ -39,9 +38,9 @@ class Pages(LogReader):
         if isinstance(request, ReadMark):
             return self.read_mark(request, bound)
         if isinstance(request, ListStreams):
-            limit = max(1, min(limit_of(request), STREAMS_MAX))
+            limit = max(1, min(request.limit, STREAMS_MAX))
             found, next_after, _ = self.streams(partition, request.prefix, request.after, limit, bound)
-            return StreamsPage(partition, rows_of(request, found), next_after)
+            return StreamsPage.of(partition, found, next_after)
         if isinstance(request, ReadStats):
             return self._stats(request, bound)
         if isinstance(request, ReadLag):

@@ -8,10 +8,10 @@ distinguishes the three consistency levels:
 - Local, at any replica: this replica's commit index, which may lag.
 - Local with a token: the same, after waiting until this replica has committed the token's entry.
 
-A token also names a history (rule 40). A token with an index is rejected if that entry belongs to another
-history here. A subscription states the history that it follows as a token with index 0. That token is
-rejected unless the history is the current one, and the leader's error lists the forks of what was to be
-read. Any replica lists the fork of the founding, so that a new subscription needs no leader.
+A token also names a history (rule 40). A token is rejected if its entry belongs to another
+history here. A subscription's read names the history that it follows. It is rejected unless that history
+is the current one, and the leader's error lists the forks of what was to be read.
+Any replica lists the fork of the founding, so that a new subscription needs no leader.
 
 A local read can also wait for new events (`long_polls`).
 
@@ -272,7 +272,8 @@ class Reads:
                 return
         answer: Answer | AllsourceError
         try:
-            if request.token and (changed := self._check_history(context, request)) is not None:
+            names_history = context.follows or request.token != ""
+            if names_history and (changed := self._check_history(context, request)) is not None:
                 context.finish(changed)
                 return
             answer = self._read(request, context.partition, bound, context.user)
@@ -293,28 +294,32 @@ class Reads:
                 context.request = resumed
                 self.long_polls.wait(context, bound, passed_over=resumed != request)
                 return
-        # Only a subscription's reads have a token without an index.
-        if request.token and not context.min_index and isinstance(answer, Page) and answer.deleted:
+        if context.follows and isinstance(answer, Page) and answer.deleted:
             self._instruments.passed_over(answer.deleted)
         if context.source is None and isinstance(answer, Page):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
 
     def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
-        """The error for a token from another history, or None if the token is valid. Raises `Corrupt`."""
+        """The error for a read that names another history, or else None. Raises `Corrupt`."""
         partition = context.partition
         lineage = self._replica.lineage(partition)
-        if context.history == history_at(lineage, context.min_index or INDEX_MAX):
+        if context.history == history_at(lineage, INDEX_MAX if context.follows else context.min_index):
             return None
+        if not context.follows:
+            error = HistoryChanged(
+                f"token {request.token!r} belongs to another history of partition {partition}: another "
+                "cluster returned it, or a restore or a forced recovery has lost its append. Read without "
+                "the token, and repeat the append if it is still wanted",
+                partition=partition,
+            )
+            self._instruments.refused(error)
+            return error
         error = HistoryChanged(
-            f"token {request.token!r} belongs to another history of partition {partition}: another cluster "
-            "returned it, or a restore or a forced recovery has lost its append. Read without the token, "
-            "and repeat the append if it is still wanted",
+            f"history {context.history} is not the current one of partition {partition}",
             partition=partition,
         )
-        if context.min_index:
-            self._instruments.refused(error)
-        elif isinstance(request, PageRead) and (not context.local or lineage == founding_of(lineage)):
+        if isinstance(request, PageRead) and (not context.local or lineage == founding_of(lineage)):
             forks = [
                 Fork(self._pages.newest(request, partition, fork.after), fork.history, fork.cause)
                 for fork in lineage
@@ -393,7 +398,7 @@ def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:
     """Whether the result is an empty page that reached the end of the committed events."""
     if not isinstance(answer, StreamPage | TagPage | PartitionPage):
         return False
-    if answer.slices and (answer.slices[0].take or answer.deleted):
+    if answer.slices or answer.deleted:
         return False
     return (
         answer.next_from > answer.last_position

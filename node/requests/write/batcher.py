@@ -35,7 +35,6 @@ from allsource.storage.model.append import (
     check_append_in_steps,
     decide,
     skipped_versions,
-    without_time,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
@@ -210,7 +209,7 @@ class Batcher:
         if self._checking is None or self._checking[0] is not context:
             request, own = context.request, self._allows_reserved or context.partition == self._control
             assert isinstance(request, AppendRequest)
-            self._checking = context, check_append_in_steps(without_time(request), self._limits, own=own)
+            self._checking = context, check_append_in_steps(request, self._limits, own=own)
         steps, end = self._checking[1], self._now_us() + SHARED_RUN_US
         try:
             while self._now_us() < end:
@@ -244,7 +243,6 @@ class Batcher:
             return
         request = context.request
         assert isinstance(request, AppendRequest)
-        request = without_time(request)
         pending_us = self._rate.wait_us(self._responder.pending_count)
         if pending_us and self._now + pending_us > context.deadline_us:  # its outcome would be unknown
             self._responder.refuse(context, _too_late(context, pending_us))
@@ -286,10 +284,10 @@ class Batcher:
                 if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._allows_reserved:
                     self._responder.refuse(context, dot_segment_refused(part.stream))
                     return
-            if request is context.request:
+            if request.timestamp_us is None:
                 self._join(backlog, decision, context)
             else:
-                self._propose_with_time(backlog, decision, context)
+                self._propose_with_time(backlog, decision, context, request.timestamp_us)
         elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):
                 self._responder.again(backlog, decision.place, context)
@@ -360,14 +358,16 @@ class Batcher:
             backlog.join(hollow, unawaited, size_in_record(hollow))
             self._responder.pending_count += 1
 
-    def _propose_with_time(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
+    def _propose_with_time(
+        self, backlog: PendingAppends, new: NewAppend, context: RequestContext, timestamp_us: int
+    ) -> None:
         """Propose an append that brings its own timestamp. It needs an entry for itself."""
         request, partition = context.request, context.partition
         assert isinstance(request, AppendRequest)
         if backlog.is_open and not self._propose(backlog):
             self._retry(context)
             return
-        timestamp_us, newest_us = request.marks[-1].position, self._replica.last_timestamp_us(partition)
+        newest_us = self._replica.last_timestamp_us(partition)
         if timestamp_us < newest_us and request.parts[0].stream.startswith(DELETIONS):
             timestamp_us = newest_us  # an export lists its deletions after its events
         elif not max(newest_us, 1) <= timestamp_us <= self._timestamp_us:

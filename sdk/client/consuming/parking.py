@@ -27,7 +27,6 @@ from allsource.client.consuming.errors import PartitionLost
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Store
 from allsource.client.pages import PartitionEvents
-from allsource.cluster.protocol.requests import WITH_NOTICES
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, MarkRefused, TooLarge, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent
@@ -219,13 +218,10 @@ class Parking:
             await self.replayed(stream, position)
 
     async def _read(self, stream: str, position: int) -> PartitionEvents:
-        is_notice = stream.startswith(DELETIONS)  # whose stream the user may not be allowed to read
+        if stream.startswith(DELETIONS):  # a notice, whose stream the user may not be allowed to read
+            return await self._store._read_notice(self._partition, position, self._prefix)
         return await self._store.read_partition(
-            self._partition,
-            from_position=position,
-            limit=1,
-            prefix=self._prefix if is_notice else stream,
-            not_types=(WITH_NOTICES,) if is_notice else (),
+            self._partition, from_position=position, limit=1, prefix=stream
         )
 
     async def replay_begins(self, event: Event) -> None:

@@ -37,8 +37,9 @@ class Store(Protocol):
         from_position: int = 1,
         limit: int = 1000,
         prefix: str = "",
-        not_types: Iterable[str] = (),
     ) -> PartitionEvents: ...
+
+    async def _read_notice(self, partition: int, position: int, prefix: str) -> PartitionEvents: ...
 
     async def read_stream(
         self, stream: str, *, limit: int = 100, backward: bool = False

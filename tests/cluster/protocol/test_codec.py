@@ -12,7 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from allsource.cluster.consensus.messages import Append, AppendReply, Echo, GroupStatus, Heartbeat, Message
+from allsource.cluster.consensus.messages import (
+    Append,
+    AppendReply,
+    Echo,
+    GroupStatus,
+    Heartbeat,
+    Message,
+    ReadRoundReply,
+)
 from allsource.cluster.protocol import message_codec
 from allsource.cluster.protocol.codec import (
     Op,
@@ -41,16 +49,23 @@ from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     DescribeCluster,
+    PartitionPage,
+    ReadPartition,
     ReadStream,
     Request,
     Result,
 )
-from allsource.cluster.protocol.shapes import STR, UINT, Shape
 from allsource.config.schema import Limits
 from allsource.storage.model.chunks import CHUNK_RAW_MAX, EVENT_RAW_MAX, PLAIN, ZSTD, Chunk
 from allsource.storage.model.entry import HEADER_BYTES, ChunkHead, Mark, NewAppend, Part, make_entry
 from allsource.storage.model.entry import Append as Stored
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, OutcomeUnknown
+from allsource.storage.model.errors import (
+    AllsourceError,
+    InvalidRequest,
+    OutcomeUnknown,
+    Overloaded,
+    UpgradeRequired,
+)
 from tests.cluster.protocol.wire_samples import (
     BEAT,
     CHUNK,
@@ -128,6 +143,45 @@ def test_an_error_of_a_later_version_is_an_unknown_outcome() -> None:
     assert type(found) is OutcomeUnknown
 
 
+def test_an_error_of_a_later_release_has_its_nearest_known_class() -> None:
+    class Throttled(Overloaded):
+        code = "throttled"
+
+    payload = batched(Kind.RESULTS, [encode_result(1, Throttled("slow down", wait=3))])
+    ((_, error),) = decode_results(unpack(payload))
+    assert isinstance(error, Overloaded)
+    assert (type(error), error.details) == (Overloaded, {"wait": 3})
+
+
+def test_optional_fields_are_omitted_from_the_end() -> None:
+    def sent(read: ReadPartition) -> object:
+        return msgpack.unpackb(encode_request(1, 1, read))[3 + 12 :]
+
+    assert sent(ReadPartition(0)) == []
+    assert sent(ReadPartition(0, history=0)) == [0]
+    assert sent(ReadPartition(0, notices=True)) == [None, True]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [[14], [4, 0], [2, *ReadStream("s"), True], [5, 14], [12, "ada", 5, 1, [], -1, [], -1, None, 0]],
+)
+def test_a_request_of_a_later_release_is_refused_and_not_served_in_part(fields: list[object]) -> None:
+    newer, other = decode_requests(unpack(packed(Kind.REQUESTS, [7, 1, *fields], [8, 1, 4])))
+    assert (newer[0], type(newer[2])) == (7, UpgradeRequired)
+    assert other == (8, 1, DescribeCluster())
+
+
+def test_the_fields_of_a_later_release_in_a_result_are_ignored() -> None:
+    page = PartitionPage(3, 21, 22, True, (), deleted=4)
+    assert decode_results(unpack(packed(Kind.RESULTS, [1, 3, *page, {"new": [1]}]))) == [(1, page)]
+
+
+def test_an_error_names_the_invalid_field() -> None:
+    ((_, _, error),) = decode_requests(unpack(packed(Kind.REQUESTS, [7, 1, 2, *ReadStream("s", limit=-1)])))
+    assert "limit" in str(error)
+
+
 def test_a_value_that_msgpack_cannot_encode_fails_only_its_caller() -> None:
     with pytest.raises(InvalidRequest, match="cannot be sent"):
         encode_request(1, 1, ReadStream("\ud800"))
@@ -162,11 +216,14 @@ def test_a_request_without_an_id_is_rejected_with_its_frame(item: object) -> Non
         [7, 1, None],
         [7, 1, []],
         [7, 1, b"x" * 60_000],
-        [7, 1, 4, 0],
         [7, 1, 1],
         [7, 1, 1, []],
         [7, 1, 1, [], -1, []],
-        [7, 1, 1, [], -1, [], -1, 0],
+        *([7, 1, 1, [], -1, [], -1, time] for time in (-1, 2**63, True, "1")),
+        *([7, 1, 2, *ReadStream("s")[:10], history] for history in (-1, 2**21, False, "1")),
+        [7, 1, 3, *ReadPartition(0)[:12], None, 1],
+        [7, 1, 2, *ReadStream("s")[:9]],
+        [7, 1, 2, "s"],
         *(
             [7, 1, 1, parts, -1, [], -1]
             for parts in (
@@ -250,6 +307,12 @@ def test_a_malformed_request_fails_alone(item: list[object]) -> None:
     assert other == (8, 1, DescribeCluster())
 
 
+def test_a_deeply_nested_field_fails_alone() -> None:
+    item = b"\x97\x07\x01\x07" + b"\x91" * 1000 + b"\x01" + msgpack.packb(["m", True, ""])[1:]
+    ((request_id, _, error),) = decode_requests(unpack(batched(Kind.REQUESTS, [item])))
+    assert (request_id, type(error)) == (7, InvalidRequest)
+
+
 def test_a_deeply_nested_forwarded_request_is_rejected_without_recursion() -> None:
     item = [1, 5000, *[int(Op.PASS_ON)] * 100_000, int(Op.DESCRIBE_CLUSTER)]
     ((_, _, found),) = decode_requests([Kind.REQUESTS, [item]])  # decoding must not recurse for each op
@@ -298,7 +361,18 @@ def test_a_deeply_nested_forwarded_request_is_rejected_without_recursion() -> No
         [1, 3, 1, 1, 1],
         [1, 3, 1, 1, "1", []],
         [1, 4, []],
-        [1, 4, {}, 1],
+        [1, 3, 1, 1, 1, True, [], -1],
+        [1, 2, "s", 1, 1, 1, 1, 1, True, [], 0, 1, [1, 1, 0]],
+        [1, 9, 1, [], "", [["s", -1]]],
+        [1, 9, 1, [["s", 1, 1, 1]], ""],
+        [
+            1,
+            9,
+            1,
+            [{"stream": "s", "partition": 1, "current_version": 1, "created_us": 1, "updated_us": 1}],
+            "",
+        ],
+        [1, 0, "code", "message", {}, [1]],
         [1, 6, "t", 1, 1, 1, True],
         [1, 6, b"t", 1, 1, 1, True, []],
         [1, 6, "t", 1, -1, 1, True, []],
@@ -365,19 +439,20 @@ def test_a_heartbeat_may_have_a_sample() -> None:
         assert refusal(decode_beat, msgpack.packb([*listed[:-1], sample])).code == "malformed"
 
 
-def test_fields_missing_from_an_earlier_version_get_defaults() -> None:
-    elements = {"one": UINT, "two": UINT, "three": STR}
-    shape = Shape("a thing", tuple, elements, later={"two": 2, "three": "?"})
-    assert [shape.read(item) for item in ([1], [1, 5], [1, 5, "x"], [1, 5, "x", 9])] == [
-        (1, 2, "?"),
-        (1, 5, "?"),
-        (1, 5, "x"),
-        (1, 5, "x"),
+@pytest.mark.parametrize("message", MESSAGES)
+def test_a_message_needs_all_its_fields(message: Message) -> None:
+    item = msgpack.unpackb(encode_message(message))
+    assert refusal(decode_messages, packed(Kind.MESSAGES, item[:-1])).code == "malformed"
+
+
+def test_a_row_of_groups_needs_all_its_fields_and_may_have_more() -> None:
+    listed = unpack(encode_beat(BEAT))
+    listed[2][0].pop()
+    assert refusal(decode_beat, msgpack.packb(listed)).code == "malformed"
+    assert refusal(decode_messages, packed(Kind.MESSAGES, [8, 1, [[1, 2]]])).code == "malformed"
+    assert decode_messages([Kind.MESSAGES, [[8, 1, [[1, 2, 3, "new"]]]]]) == [
+        ReadRoundReply(1, [(1, 2, 3)])
     ]
-    with pytest.raises(ProtocolError, match="0 elements"):
-        shape.read([])
-    with pytest.raises(ProtocolError):
-        shape.read([1, "2"])
 
 
 @pytest.mark.parametrize(

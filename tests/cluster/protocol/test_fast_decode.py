@@ -1,4 +1,4 @@
-"""The fast decoder returns the same values and types as `codec`, or falls back to it."""
+"""The decoders for batches of one op return the same values and types as the general ones, or fall back."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.cluster.protocol.codec import decode_requests, decode_results, encode_request, encode_result
+from allsource.cluster.protocol.codec import (
+    decode_requests,
+    decode_results,
+    encode_request,
+    encode_result,
+)
 from allsource.cluster.protocol.fast_decode import quick_requests, quick_results
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
@@ -26,8 +31,13 @@ from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     AppendResult,
+    ClusterView,
     DescribeCluster,
+    OnBehalf,
     PartitionPage,
+    PassOn,
+    Ping,
+    Pong,
     ReadStream,
     Request,
     StreamPage,
@@ -39,7 +49,10 @@ from tests.memory import at_most
 
 APPENDS = [request for request in REQUESTS if isinstance(request, AppendRequest)]
 READS = [request for request in REQUESTS if isinstance(request, ReadStream)]
-QUICK = (AppendResult, StreamPage, PartitionPage)
+QUICK_REQUESTS = [
+    one for one in REQUESTS if not isinstance(one, DescribeCluster | Ping | PassOn | OnBehalf)
+]
+QUICK = tuple({type(one) for one in RESULTS if not isinstance(one, ClusterView | Pong | AllsourceError)})
 
 
 def requests_of(*requests: Request) -> bytes:
@@ -79,6 +92,13 @@ def test_results_decode_as_in_the_codec(result: Any) -> None:
     assert typed(found) == typed(decode_results(unpack(payload)))
 
 
+@pytest.mark.parametrize("request_id", [0, 127, 128, 2**8, 2**16, 2**32])
+@pytest.mark.parametrize("request_", QUICK_REQUESTS)
+def test_every_plain_request_is_decoded_quickly(request_id: int, request_: Request) -> None:
+    payload = batch_prefix(Kind.REQUESTS, 1) + encode_request(request_id, request_id % 10**6, request_)
+    assert typed(quick_requests(payload)) == typed([(request_id, request_id % 10**6, request_)])
+
+
 def test_stream_reads_decode_as_in_the_codec() -> None:
     payload = requests_of(*READS, ReadStream("s", types=("T",) * TYPES_MAX))
     assert typed(quick_requests(payload)) == typed(decode_requests(unpack(payload)))
@@ -108,7 +128,7 @@ def test_sessions_use_the_fast_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
 # fallback to the codec
 
 
-@pytest.mark.parametrize("request_", [r for r in REQUESTS if not isinstance(r, AppendRequest | ReadStream)])
+@pytest.mark.parametrize("request_", [r for r in REQUESTS if r not in QUICK_REQUESTS])
 def test_other_requests_fall_back_to_the_codec(request_: Request) -> None:
     for payload in (requests_of(request_), requests_of(APPENDS[0], request_)):
         assert quick_requests(payload) is None
@@ -120,12 +140,12 @@ def test_other_results_fall_back_to_the_codec(result: Any) -> None:
         assert quick_results(payload) is None
 
 
-def test_large_request_frames_fall_back_to_the_codec() -> None:
-    """The codec counts the values before it allocates any."""
-    small = AppendRequest((AppendPart("s", -1, (Chunk(1, 1, PLAIN, b"x" * (SMALL_BYTES - 100)),)),))
+def test_the_values_of_a_large_request_frame_are_counted_before_any_is_allocated() -> None:
     large = AppendRequest((AppendPart("s", -1, (Chunk(1, 1, PLAIN, b"x" * SMALL_BYTES),)),))
-    assert quick_requests(requests_of(small)) is not None
-    assert quick_requests(requests_of(large)) is None
+    assert quick_requests(requests_of(large)) == [(0, 5000, large)]
+    payload = requests_of(AppendRequest((AppendPart("", -1, ()),) * (4 * LARGE_VALUES_MAX)))
+    with at_most(2 * len(payload)), pytest.raises(ProtocolError):
+        quick_requests(payload)
 
 
 def test_the_fast_path_rejects_frames_from_the_wrong_sender_or_channel() -> None:
@@ -207,8 +227,7 @@ def places(values: list[Any]) -> Iterator[tuple[list[Any], int]]:
 
 @pytest.mark.parametrize(
     "payload",
-    [requests_of(one) for one in APPENDS + READS]
-    + [results_of(r) for r in RESULTS if isinstance(r, QUICK)],
+    [requests_of(one) for one in QUICK_REQUESTS] + [results_of(r) for r in RESULTS if isinstance(r, QUICK)],
 )
 def test_every_boundary_value_in_every_position(payload: bytes) -> None:
     kind, [item] = msgpack.unpackb(payload)
@@ -225,7 +244,7 @@ def test_any_value_in_any_position(data: st.DataObject) -> None:
     """A valid frame in which one value is replaced, removed or added."""
     payload = data.draw(
         st.sampled_from(
-            [requests_of(one) for one in APPENDS + READS]
+            [requests_of(one) for one in QUICK_REQUESTS]
             + [results_of(r) for r in RESULTS if isinstance(r, QUICK)]
         )
     )

@@ -14,15 +14,19 @@ from allsource.cluster.consensus.messages import Append, AppendReply
 from allsource.cluster.consensus.validation import INDEX_MAX
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
-from allsource.cluster.protocol.message_codec import MESSAGES, decode_messages, encode_message
+from allsource.cluster.protocol.message_codec import (
+    MESSAGES,
+    decode_messages,
+    encode_message,
+    read_by_layout,
+)
 from allsource.cluster.protocol.payload import UINT_MAX
-from allsource.cluster.protocol.shapes import PARTITION_MAX
+from allsource.storage.model.packing import PARTITION_MAX
 from tests.cluster.protocol.wire_samples import entries
 
 SEEDS = range(8)
 MESSAGES_PER_SEED = 500
-SHAPE_OF_CLASS = {row.cls: row.shape for row in MESSAGES}
-SHAPE_OF_NUMBER = {row.number: row.shape for row in MESSAGES}
+LAYOUTS = {layout.cls: layout for layout in MESSAGES}
 PARTITIONS = (0, 1, 31, PARTITION_MAX)
 NUMBERS = (*PARTITIONS, PARTITION_MAX + 1, INDEX_MAX, INDEX_MAX + 1, UINT_MAX)
 VALUES = (*NUMBERS, -1, UINT_MAX + 1, True, False, None, 1.0, "1", b"", [], [1], ["r"], [b""], {})
@@ -51,12 +55,20 @@ def mutate(item: list[Any], random: Random) -> None:
         case 1:
             item.append(random.choice(VALUES))
         case 2:
-            item[0] = random.choice(list(SHAPE_OF_NUMBER))
+            item[0] = random.choice([layout.number for layout in MESSAGES])
         case 3 if isinstance(records, list) and records and isinstance(records[0], bytes):
             other = random.choice([records[0][:-1], records[-1], *VALUES])
             item[-1] = [other, *records[1:]]
         case _:
             item[at] = random.choice(VALUES)
+
+
+def packed_by_table(message: Any) -> bytes:
+    layout = LAYOUTS[type(message)]
+    values = layout.values(message)
+    if isinstance(message, Append):
+        values = (*values[:-1], message.records or [entry.record for entry in message.entries])
+    return msgpack.packb([layout.number, *values])
 
 
 def outcome(decode: Callable[[list[Any]], Any], item: list[Any]) -> tuple[Any, ...]:
@@ -65,11 +77,7 @@ def outcome(decode: Callable[[list[Any]], Any], item: list[Any]) -> tuple[Any, .
         message = decode(item)
     except ProtocolError as error:
         return ProtocolError, error.code, error.message
-    return type(message), msgpack.packb(SHAPE_OF_CLASS[type(message)].listed(message))
-
-
-def by_table(item: list[Any]) -> Any:
-    return SHAPE_OF_NUMBER[item[0]].read(item)
+    return type(message), packed_by_table(message)
 
 
 def by_codec(item: list[Any]) -> Any:
@@ -83,9 +91,11 @@ def test_valid_messages_are_encoded_and_decoded_as_by_the_table(seed: int) -> No
     for _ in range(MESSAGES_PER_SEED):
         message = valid_message(random)
         packed = encode_message(message)
-        assert packed == msgpack.packb(SHAPE_OF_CLASS[type(message)].listed(message)), f"seed {seed}"
+        assert packed == packed_by_table(message), f"seed {seed}"
         item = msgpack.unpackb(packed)
-        assert outcome(by_codec, item) == outcome(by_table, item) == (type(message), packed), f"seed {seed}"
+        assert outcome(by_codec, item) == outcome(read_by_layout, item) == (type(message), packed), (
+            f"seed {seed}"
+        )
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -96,7 +106,7 @@ def test_mutated_messages_are_accepted_and_rejected_as_by_the_table(seed: int) -
         item = msgpack.unpackb(encode_message(valid_message(random)))
         for _ in range(random.randint(1, 2)):
             mutate(item, random)
-        expected = outcome(by_table, item)
+        expected = outcome(read_by_layout, item)
         assert outcome(by_codec, item) == expected, f"seed {seed}: {item}"
         seen[expected[0]] += 1
     assert {Append, AppendReply, ProtocolError} <= seen.keys(), f"seed {seed}: {seen}"

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from dataclasses import fields
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 import pytest
+from msgspec import inspect
 
 from allsource.client import unpacking
 from allsource.cluster.budgets import unauthenticated
@@ -23,6 +24,7 @@ from allsource.cluster.protocol import (
     requests,
 )
 from allsource.cluster.protocol.incarnations import PEER_ONLY_CODES
+from allsource.cluster.protocol.layout import Layout
 from allsource.cluster.sockets import connection
 from allsource.cluster.transport import server, server_connection
 from allsource.storage.model import append, chunks, partition
@@ -46,7 +48,55 @@ def numbered(head: str) -> dict[int, tuple[str, str]]:
     """The name and the fields by number, from a table of numbers, names and fields."""
     rows = table(head)
     assert len({row[0] for row in rows}) == len(rows)
-    return {int(number): (name, described.strip("`")) for number, name, described in rows}
+    return {int(number): (name, text.strip("`")) for number, name, text in rows}
+
+
+SCALARS = {
+    inspect.StrType: "str",
+    inspect.BoolType: "bool",
+    inspect.BytesType: "bin",
+    inspect.DictType: "map",
+}
+DEFINED_APART = {chunks.Chunk: "chunk", requests.ChunkSlice: "slice"}
+DEFAULTS = {"None": "nil", "False": "false", "()": "[]"}
+
+
+def type_notation(declared: Any) -> str:
+    """A type as the page writes it."""
+    match declared:
+        case inspect.IntType(ge=low):
+            assert declared.le is not None, "every number has bounds"
+            return "uint" if low >= 0 else "int"
+        case inspect.UnionType(types=(inner, inspect.NoneType())):
+            return type_notation(inner)
+        case inspect.VarTupleType(item_type=item) | inspect.ListType(item_type=item):
+            return f"[{type_notation(item)}, ...]"
+        case inspect.TupleType(item_types=items):
+            return f"[{', '.join(map(type_notation, items))}]"
+        case inspect.NamedTupleType(cls=cls) | inspect.DataclassType(cls=cls):  # `StreamInfo` is both
+            return DEFINED_APART.get(cls) or f"[{tuple_notation(cls)}]"
+    return SCALARS[type(declared)]
+
+
+def field_notation(name: str, declared: Any) -> str:
+    text = type_notation(declared)
+    return name if text in ("uint", name) else f"{name}: {text}"
+
+
+def tuple_notation(cls: type) -> str:
+    return ", ".join(field_notation(field.name, field.type) for field in inspect.type_info(cls).fields)
+
+
+def notation(layout: Layout) -> str:
+    """A message's fields as the page writes them."""
+    texts = [field_notation(name, inspect.type_info(hint)) for name, hint in layout.fields.items()]
+    for at, default in enumerate(layout.optional, layout.required):
+        texts[at] += f" = {DEFAULTS.get(repr(default), default)}"
+    return ", ".join(texts)
+
+
+def described(layouts: tuple[Layout, ...]) -> dict[int, tuple[str, str]]:
+    return {layout.number: (layout.cls.__name__, notation(layout)) for layout in layouts}
 
 
 def test_kinds() -> None:
@@ -62,34 +112,28 @@ def test_kinds() -> None:
         )
         for kind in kinds.Kind
     ]
-    for number, *_, described in rows:
-        assert described.startswith(f"`[{number}, ")
-    assert rows[-3][-1] == f"`[17, {message_codec.BEAT.text}]`"
+    for number, *_, text in rows:
+        assert text.startswith(f"`[{number}, ")
+    assert rows[-3][-1] == f"`[17, {notation(message_codec.BEAT)}]`"
 
 
 def test_operations() -> None:
     asked = numbered("| op | request | fields |")
     passed_on = asked.pop(codec.Op.PASS_ON)
-    assert passed_on == ("pass on (peers only)", "op, field, ...` of an append or a read")
+    assert passed_on == ("PassOn", "op, field, ...` of an append or a read")
     on_behalf = asked.pop(codec.Op.ON_BEHALF)
     assert on_behalf[1] == "user: str, op, field, ...` of an append, a read, or one of these to pass on"
-    assert asked == {int(row.op): (row.shape.name, row.shape.text) for row in codec.REQUESTS}
+    assert asked == described(codec.REQUESTS)
     answered = numbered("| op | result | fields |")
-    assert answered == {int(row.op): (row.shape.name, row.shape.text) for row in codec.RESULTS}
+    assert answered == described(codec.RESULTS)
     assert {*asked, *answered, codec.Op.PASS_ON, codec.Op.ON_BEHALF} == set(codec.Op)
-    assert f"    chunk = [{codec.CHUNK.text}]\n" in PAGE
-    assert f"`slice = [{codec.RUN.text}]`" in PAGE
+    assert f"    chunk = [{tuple_notation(chunks.Chunk)}]\n" in PAGE
+    assert f"`slice = [{tuple_notation(requests.ChunkSlice)}]`" in PAGE
 
 
 def test_messages() -> None:
-    rows = message_codec.MESSAGES
-    assert numbered("| type | message | fields |") == {
-        row.number: (row.cls.__name__, row.shape.text) for row in rows
-    }
-    assert {row.cls for row in rows} == set(get_args(Message))
-    for row in rows:
-        # `records` is how a sender holds `entries` that it did not decode.
-        assert list(row.shape.elements) == [name for name in row.cls.__struct_fields__ if name != "records"]
+    assert numbered("| type | message | fields |") == described(message_codec.MESSAGES)
+    assert {layout.cls for layout in message_codec.MESSAGES} == set(get_args(Message))
 
 
 def test_limits() -> None:

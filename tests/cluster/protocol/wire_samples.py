@@ -61,11 +61,12 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.cluster.protocol.session import DiallerEvent
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.chunks import ZSTD, Chunk, pack_events
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, Mark, make_entry
 from allsource.storage.model.errors import (
     AllsourceError,
+    HistoryChanged,
     MarkRefused,
     NotOwner,
     OutcomeUnknown,
@@ -147,6 +148,11 @@ REQUESTS: list[Request] = [
     OnBehalf("ü", ReadStream("account-1", 3)),
     OnBehalf("orders", PassOn(GroupHeartbeat("billing", "a member", (5,)))),
     ReadLag(3, 2, "order-", ("Paid",), ("Viewed",), True),
+    AppendRequest((AppendPart("account-1", -1, CHUNKS),), timestamp_us=1_700_000_000_000_000),
+    ReadStream("account-1", history=0),
+    ReadPartition(31, history=2**21 - 1),
+    ReadPartition(31, prefix="order-", notices=True),
+    OnBehalf("orders", PassOn(ReadTag("t", history=7))),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -175,6 +181,12 @@ RESULTS: list[Result | AllsourceError] = [
     MemberShare("billing", True, 0, (), ()),
     Pong(),
     Lag(3, 9, 7, False),
+    StreamPage("account-1", 3, 2, 1, 2, 0, True, (RUN,), deleted=4),
+    StreamPage("account-1", 3, 9, 1, 2, 0, True, (), first_version=5, removals=Removals(5, True, 2)),
+    PartitionPage(3, 21, 22, True, (), deleted=21),
+    TagPage("t", 3, 9, 4, True, (TAGGED,), deleted=1),
+    StreamsPage(3, (StreamInfo("account-1", 3, 9, 1, 2),), "", first_versions=(("account-1", 5),)),
+    HistoryChanged("restored", forks=[[4, 7]]),
 ]
 
 

@@ -38,7 +38,13 @@ from allsource.cluster.transport.server import CannotListen, Server
 from allsource.node.admission.pipeline import Admission
 from allsource.node.native.handler import NativeHandler
 from allsource.storage.model.chunks import PLAIN, Chunk
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotFound, Overloaded
+from allsource.storage.model.errors import (
+    AllsourceError,
+    InvalidRequest,
+    NotFound,
+    Overloaded,
+    UpgradeRequired,
+)
 from tests.cluster.live import _OPENED, Caller, Recorder, ended, serve, until
 from tests.cluster.protocol.wire_samples import (
     BEAT,
@@ -356,8 +362,8 @@ async def test_an_invalid_request_gets_an_error_and_the_others_still_get_respons
         items = [[1, 9, 2, "s", -1, 9, True, False, ""], [2, 9, 4], [3, 2**60, 4], [4, 9, 99]]
         caller.writer.write(encode_frame(msgpack.packb([Kind.REQUESTS, items])))
         assert await caller.answer(2) == ClusterView({"up": True})
-        for bad in (1, 3, 4):
-            assert type(await caller.answer(bad)) is InvalidRequest
+        for bad, error in ((1, InvalidRequest), (3, InvalidRequest), (4, UpgradeRequired)):
+            assert type(await caller.answer(bad)) is error
         assert await caller.ask(5, DescribeCluster()) == ClusterView({"up": True})
         caller.close()
     await server.close()

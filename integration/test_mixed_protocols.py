@@ -1,0 +1,81 @@
+"""Libraries and nodes of release 0.3, which speak protocol 2, use deletions together with today's."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import pytest
+
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.client import Client, UpgradeRequired
+from allsource.storage.model.append import deletion_request
+from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.events import new_event_id
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask
+from tests.releases.builds import FORMAT_3, ROOT, build_of
+
+pytestmark = pytest.mark.tooling
+
+PROGRAM = ROOT / "tests" / "releases" / "programs" / "use_deletions.py"
+
+
+async def run_program(python: list[str], prefix: str, cluster: ClusterProcess) -> list[str]:
+    """Run the application, which must succeed, and return its truncated streams."""
+    command = [*python, str(PROGRAM), prefix, CLIENT_SECRET, *cluster.addresses]
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.split()
+
+
+async def subscribed_types(cluster: ClusterProcess, node_id: str, query: str) -> list[str]:
+    """The types of the events that an HTTP subscription gets until it has caught up."""
+    types, kind = [], b""
+    url = cluster.url(node_id, f"/v1/subscribe?{query}")
+    async with asyncio.timeout(PATIENCE_S), cluster.http.get(url) as response:
+        async for line in response.content:
+            name, _, value = line.strip().partition(b": ")
+            kind = value if name == b"event" else kind
+            if kind == b"caught-up":
+                return types
+            if (kind, name) == (b"event", b"data"):
+                types.append(json.loads(value)["type"])
+    raise AssertionError(f"the subscription ended after {types}")
+
+
+async def test_both_libraries_and_forwarded_requests_see_the_same_deletions(clusters: Clusters) -> None:
+    """Each partition has one replica, so the other two nodes forward every request for it."""
+    release = build_of(FORMAT_3)
+    cluster = await clusters.adopt(clusters.config(3, partitions=3, replication_factor=1))
+    release.put_into(cluster, "n3")
+    await cluster.start_all()
+    owners = [partition.owner for partition in (await cluster.status("n1")).partitions[:3]]
+    assert "n3" in owners
+    assert {"n1", "n2"} & set(owners)
+    await run_program(release.python, "old-", cluster)
+    streams = await run_program([sys.executable], "new-", cluster)
+
+    for node_id in cluster.ids:
+        _, listing = await ask(cluster, node_id, "/v1/streams?prefix=new-")
+        assert [(row["stream"], row["first_version"]) for row in listing["streams"]] == [
+            (stream, 3) for stream in streams
+        ]
+        for stream in streams:
+            _, page = await ask(cluster, node_id, f"/v1/streams/{stream}/events?from=1")
+            assert (len(page["events"]), page["deleted"], page["first_version"]) == (3, 2, 3)
+            types = await subscribed_types(cluster, node_id, f"prefix={stream}&notices=true")
+            assert types == ["T", "T", "T", "$StreamTruncated"]
+
+    async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+        stream = streams[owners.index("n3")]
+        request = deletion_request(Deletion("delete", stream, skip_to=9), new_event_id(), 3)
+        with pytest.raises(UpgradeRequired) as refused:
+            await client._append_reserved(request, None)  # as an import does
+        assert refused.value.details["nodes"] == ["n3"]
+        for stream in streams:
+            await client.delete(stream, forever=True)
+    for node_id in cluster.ids:
+        for stream in streams:
+            assert (await ask(cluster, node_id, f"/v1/streams/{stream}"))[1]["error"] == "stream_deleted"
