@@ -28,6 +28,7 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import OWN, is_unlisted
+from allsource.storage.model.printable import pluralize
 
 PAGE_RAW_MAX = 64 << 20
 """The maximum unpacked size of a page. It equals the client's frame limit, and nodes apply the same
@@ -104,11 +105,11 @@ def _check_slices(slices: Sequence[ChunkSlice]) -> None:
         skip, take, chunk = piece.skip, piece.take, piece.chunk
         count, raw_size, codec = chunk.count, chunk.raw_size, chunk.codec
         if count > CHUNK_EVENTS_MAX or (raw_size > CHUNK_RAW_MAX and count > 1):
-            raise Corrupt(f"a chunk of {count} events that claims {raw_size} bytes")
+            raise Corrupt(f"a chunk of {pluralize(count, 'event')} that claims {raw_size} bytes")
         if codec > ZSTD:
             raise Corrupt(f"a chunk packed in a way ({codec}) that is not known here")
         if take < 1 or skip + take > count:
-            raise Corrupt(f"{take} events behind {skip} of a chunk of {count} events")
+            raise Corrupt(f"{pluralize(take, 'event')} behind {skip} in a chunk of {count}")
         raw += raw_size
     if raw > PAGE_RAW_MAX:
         raise Corrupt(f"a page whose chunks claim {raw} bytes; at most {PAGE_RAW_MAX} are unpacked")
