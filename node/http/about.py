@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Annotated, Literal, TypedDict
+from functools import cache, lru_cache
+from typing import Annotated, Any, Literal, TypedDict
 
 import msgspec
 from aiohttp import web
@@ -125,12 +125,15 @@ class ApiRoutes:
     ) -> None:
         self._proxies = proxies
         self._operations = [*others, *handlers_of(self).values()]
-        description = document(self._operations, limits, partitions, requires_auth=requires_auth)
+
+        @cache  # most nodes are never asked for it, so it does not delay their start
+        def description() -> dict[str, Any]:
+            return document(self._operations, limits, partitions, requires_auth=requires_auth)
 
         @lru_cache(maxsize=4)
         def openapi_under(prefix: str) -> bytes:
             return msgspec.json.encode(
-                description | {"servers": [{"url": prefix}]} if prefix else description
+                description() | {"servers": [{"url": prefix}]} if prefix else description()
             )
 
         @lru_cache(maxsize=4)
