@@ -30,15 +30,20 @@ class _FailuresAtOnce:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Hide the imported modules and the collected tests from the garbage collector. They live until the run
-    ends, and each full collection would traverse all of them."""
+    """Pause the garbage collector: the imported modules and the collected tests live until the run ends."""
     gc.disable()
     try:
         return (yield)
     finally:
-        gc.collect()
-        gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _survivors_frozen() -> None:
+    """Hide from the garbage collector what has outlived the earlier modules. Otherwise a full collection
+    takes seconds late in a run, which costs time and makes in-process nodes miss their heartbeats."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -45,8 +45,11 @@ class StubScavenging:
 
 
 def http_app() -> Any:
+    service = ToyService()
+    # A subscriber waits for the next event, and none comes.
+    service.meet = lambda asked, _reply: service.SWALLOW if getattr(asked, "waits", False) else service.PASS
     return make_app(
-        ToyService(),
+        service,
         limits=Limits(),
         metrics_render=lambda: (b"", "text/plain"),
         readiness=list,

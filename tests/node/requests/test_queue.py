@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 
@@ -158,6 +159,7 @@ def test_many_producers_and_consumers_lose_and_duplicate_nothing(batch: int | No
                 except QueueFull:
                     refused[me] += 1
                     filled.set()
+                    time.sleep(0)  # a thread that spins would keep the consumers from the GIL
 
     filled = threading.Event()
 
@@ -169,6 +171,8 @@ def test_many_producers_and_consumers_lose_and_duplicate_nothing(batch: int | No
                 mine += [item] if item is not None else []
             else:
                 mine += queue.drain(batch)
+            if queue.is_empty:
+                time.sleep(0)
 
     def supervise() -> None:
         run_together(*[lambda me=me: produce(me) for me in range(producers)])  # type: ignore[misc]
