@@ -44,10 +44,8 @@ from allsource.cluster.membership.recovery import recovered, without_copy
 from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
-from allsource.node.bootstrap.join_state import Bootstrap
-from allsource.node.bootstrap.migrated import founding_map_for
-from allsource.node.reconcile.local_replicas import LocalReplicas
-from allsource.node.replica.quarantine import remembered
+from allsource.node.bootstrap.join_state import Bootstrap, founding_map_for
+from allsource.node.reconcile.local_replicas import LocalReplicas, recorded_damage
 from allsource.storage.files.format import now_rfc3339, read_format
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunks
@@ -211,7 +209,7 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
 
 def _kept(storage: Storage, partition: int, replica: str) -> _LocalReplica:
     try:
-        damage = remembered(storage, partition)
+        damage = recorded_damage(storage, partition)
         return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
     except Corrupt as fault:
         return _LocalReplica(PartitionState(partition), replica, fault.message)

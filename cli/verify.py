@@ -25,7 +25,7 @@ from allsource.cli.output import echo_json, say, to_type
 from allsource.cli.postgres_check import require_platform
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
-from allsource.node.replica.quarantine import remembered
+from allsource.node.reconcile.local_replicas import recorded_damage
 from allsource.storage.files.directory import DataDirectory, claim_existing, claim_to_read
 from allsource.storage.files.format import read_format
 from allsource.storage.interface import Storage
@@ -197,7 +197,7 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
             progress.update(task, description=f"partition {partition}")
             faults = list(storage.verify(partition))
             with suppress(Corrupt):  # corrupt metadata was already reported
-                if faults and (found := remembered(storage, partition)):
+                if faults and (found := recorded_damage(storage, partition)):
                     faults.append(f"partition {partition}: quarantined by its node: {found}")
             yield Finding(
                 partition, entries, _count_events(storage, partition, positions), faults, positions

@@ -7,7 +7,6 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     assembly           builds a node from its components
     participation      whether the node has joined its cluster, and who serves requests until then
     status             the node's view of the cluster, its readiness, and the data for its metrics
-    loopback_watch     warns about host names that resolve to a loopback address
     backups            serves the logs to `allsource backup`
     checkpoints        copies of the node's store
     scavenging         starts a scavenge, and reports what still holds deleted data

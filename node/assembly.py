@@ -46,9 +46,8 @@ from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
 from allsource.node.backups import Backups
 from allsource.node.bootstrap.incarnations import IncarnationCheck
-from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState, founding_map_for
 from allsource.node.bootstrap.member_formats import MemberFormats
-from allsource.node.bootstrap.migrated import founding_map_for
 from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
@@ -72,9 +71,8 @@ from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
 from allsource.node.participation import Participation
 from allsource.node.reconcile.joining import Joining
-from allsource.node.reconcile.local_replicas import LocalReplicas
+from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member, log_ends_of
-from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import Faults, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue

@@ -8,7 +8,7 @@ Exit statuses of `run_node`::
     69   an address cannot be bound, the limit on open files is too low, or the PostgreSQL server is
          unavailable at startup or for too long (EX_UNAVAILABLE)
     70   the node found its own state inconsistent and exited at once (EX_SOFTWARE); a corrupt record
-         only quarantines its partition (`replica.quarantine`; RULES.md rule 17)
+         only quarantines its partition (RULES.md rule 17)
     73   the data directory cannot be used as it is (EX_CANTCREAT): found at startup, or a peer shows
          that it is stale or belongs to a second cluster, or the founders disagree, or the disk is full;
          the message says what to do
@@ -30,13 +30,15 @@ import resource
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import wanted
+from allsource.cluster.sockets.resolver import Resolver
 from allsource.cluster.transport.certificates import LOOK_S, BadCertificates
 from allsource.config import compat
 from allsource.config.document import ConfigFault
@@ -46,12 +48,12 @@ from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
-from allsource.config.values import written_address
+from allsource.config.values import is_ip_address, is_loopback, written_address
 from allsource.node.assembly import NodeRemoved, Parts, build_node, open_node_storage
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
-from allsource.node.loopback_watch import warn_about_loopback
 from allsource.node.observe.logging import node_log
+from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.replica.exit import (
     EXIT_LEFT,
     EXIT_STORAGE,
@@ -59,7 +61,7 @@ from allsource.node.replica.exit import (
     end_for_failed_sync,
     is_temporary,
 )
-from allsource.node.replica.quarantine import DamagedPartitions, Suspect
+from allsource.node.replica.scrub import Suspect
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
@@ -82,6 +84,9 @@ as the interval, a busy node's syncs wait for up to 120 ms.
 """
 TIMER_SLACK_NS = 1_000
 """How much Linux may prolong that wait. The default is 50 us (prctl(2), PR_SET_TIMERSLACK)."""
+
+LOOKUP_RETRY_S = 2.0
+"""The interval between lookups of the names that have not resolved yet."""
 
 
 class SettingsRefused(InvalidRequest):
@@ -429,3 +434,68 @@ class _Signals:
 
     def _arrived(self) -> None:
         (self.force_stop if self.stop.is_set() else self.stop).set()
+
+
+class LoopbackHost(NamedTuple):
+    """A node's host that is a loopback address on this machine, and what to do about it."""
+
+    node: str
+    host: str
+    advice: str
+
+
+def loopback_hosts(
+    settings: Settings, node_id: str, addresses: Mapping[str, Sequence[str]]
+) -> Iterator[LoopbackHost]:
+    """The hosts that separate this node from its peers. `addresses` has the hosts that have resolved."""
+
+    def is_local(host: str) -> bool:
+        return host in addresses and all(map(is_loopback, addresses[host]))
+
+    if all(is_local(node.host) for node in settings.nodes if node.host in addresses):
+        return
+    me = settings.node(node_id)
+    peers = [node for node in settings.nodes if node is not me]
+    if any(node.host in addresses and not is_local(node.host) for node in peers):
+        bound, _ = listen_address(settings, me)
+        if is_loopback(me.host):
+            yield LoopbackHost(me.id, me.host, "set `host` to an address that the peers can connect to")
+        elif is_local(bound) and not is_loopback(bound):  # an explicit loopback listener is behind a proxy
+            advice = "the peers cannot connect to this node; set `listen: 0.0.0.0`, or correct /etc/hosts"
+            yield LoopbackHost(me.id, bound, advice)
+    for peer in peers:
+        if is_local(peer.host):
+            advice = "this node looks for that peer on its own machine; correct its `host` or /etc/hosts"
+            yield LoopbackHost(peer.id, peer.host, advice)
+
+
+async def warn_about_loopback(settings: Settings, node_id: str, log: FilteringBoundLogger) -> None:
+    """Log each of the `loopback_hosts` once. Returns when every host has resolved.
+
+    Debian maps a machine's own name to 127.0.1.1 in `/etc/hosts`. A node that listens on that name starts
+    without an error, and no peer can connect to it.
+    """
+    hosts = {node.host for node in settings.nodes} | {listen_address(settings, settings.node(node_id))[0]}
+    addresses = {host: [host] for host in hosts if is_ip_address(host) or is_loopback(host)}
+    resolver = Resolver()
+    reported: set[LoopbackHost] = set()
+
+    async def look_up(host: str) -> None:
+        with suppress(OSError):  # includes the timeout
+            addresses[host] = await asyncio.wait_for(resolver.resolve(host), LOOKUP_RETRY_S)
+
+    while len(settings.nodes) > 1:
+        await asyncio.gather(*map(look_up, hosts - addresses.keys()))
+        for found in loopback_hosts(settings, node_id, addresses):
+            if found not in reported:
+                reported.add(found)
+                log.warning(
+                    "a host resolves to a loopback address, but other nodes are on other machines",
+                    host_of=found.node,
+                    host=found.host,
+                    address=addresses[found.host][0],
+                    advice=found.advice,
+                )
+        if hosts <= addresses.keys():
+            return
+        await asyncio.sleep(LOOKUP_RETRY_S)

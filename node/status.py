@@ -33,8 +33,8 @@ from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.lag import GroupLags
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.prometheus import Sample
-from allsource.node.replica.clock_watch import ClockMetrics
 from allsource.node.replica.member import ServingNode
+from allsource.node.replica.monitors import ClockMetrics
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention

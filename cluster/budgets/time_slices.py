@@ -4,7 +4,7 @@ One frame can ask for more than a suspicion timeout of work (rule 37), such as 4
 thousand connections may send frames at once. None of that may delay heartbeats. Workers (a connection with
 requests, a caller with reads to serve) therefore run in small steps, and all steps of one loop iteration
 together take about `budget_us`. The loop then handles heartbeats, peers and timers, and the remaining work
-continues round-robin by user (`fair_queue`).
+continues round-robin by user (`FairQueue`).
 
 If budget is left and no one is waiting, a worker runs immediately, so an idle node adds no loop iteration
 to a request. The overhead is one clock reading, and one callback per iteration with any work.
@@ -16,10 +16,9 @@ same batch. Work for several users at once, such as responses to appends, is not
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
-from typing import Protocol
-
-from allsource.cluster.budgets.fair_queue import FairQueue
+from typing import Generic, Protocol, TypeVar
 
 SHARED_US = 200
 """The budget while users compete (`fair_share`). Longer slices batch more and cost a fifth less, but a
@@ -28,6 +27,8 @@ light user has to wait for the end of each."""
 MEMORY_US = 100_000
 """After this much idle time, no user counts as always having work."""
 
+_Worker = TypeVar("_Worker")
+
 
 class Worker(Protocol):
     """Work that runs in steps. Once it is finished or blocked, it must be added again to continue."""
@@ -35,6 +36,57 @@ class Worker(Protocol):
     def step(self) -> bool:
         """Do one small piece of work. True if more can be done immediately."""
         ...
+
+
+class FairQueue(Generic[_Worker]):
+    """The workers that wait to run, each at most once. Users are served round-robin, and a user who was
+    idle goes first.
+
+    This is the flow scheduling of FQ-CoDel (RFC 8290, section 4.2), with a step of work in place of a
+    packet. A user with occasional small requests waits for at most one step of each other user, whatever
+    their backlog. A user who always has work still makes progress, because no user goes first twice while
+    others wait.
+    """
+
+    def __init__(self) -> None:
+        self._workers: dict[str, dict[_Worker, None]] = {}
+        """By user, in arrival order. Empty for a user who had work a moment ago."""
+        self._new: deque[str] = deque()
+        self._old: deque[str] = deque()
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __contains__(self, user: str) -> bool:
+        """Whether the user has work queued, or had some a moment ago. Any other user goes first."""
+        return user in self._workers
+
+    def add(self, worker: _Worker, user: str) -> None:
+        """Queue a worker for this user, unless it is already queued."""
+        workers = self._workers.get(user)
+        if workers is None:
+            workers = self._workers[user] = {}
+            self._new.append(user)
+        if worker not in workers:
+            workers[worker] = None
+            self._count += 1
+
+    def take(self) -> tuple[_Worker, str]:
+        """Remove and return the next `(worker, user)`. The queue must not be empty."""
+        while True:
+            users = self._new or self._old
+            user = users.popleft()
+            workers = self._workers[user]
+            if workers or users is self._new:
+                self._old.append(user)
+            else:
+                del self._workers[user]
+            if workers:
+                worker = next(iter(workers))
+                del workers[worker]
+                self._count -= 1
+                return worker, user
 
 
 class Scheduler:

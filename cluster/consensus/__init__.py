@@ -12,8 +12,7 @@ In reading order:
   group            one Raft group: elections and log replication
   environment      what a group needs from its node, and the settings
   candidacy        election timeouts
-  ballot           vote counting
-  quorum           majorities and joint quorums
+  quorum           majorities, joint quorums and vote counting
   leadership       leader state: the commit rule, CheckQuorum, leadership transfer
   progress         the leader's view of one follower, with its window of messages in flight
   multiraft        all groups of a node, with the failure detector and the registry
@@ -23,7 +22,6 @@ In reading order:
   link_health      whether messages reach each peer
   validation       checks on messages from peers
   balance          moves leaderships to the preferred leaders
-  reconfiguration  the next step of a membership change
   reassignment     changes each group's voters to match the cluster map
 
 Trade-offs: Python needs about ten microseconds per entry and group step, so all work is batched per event

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from allsource.cluster.consensus.ballot import Ballot
 from allsource.cluster.consensus.candidacy import Candidacy
 from allsource.cluster.consensus.environment import Environment
 from allsource.cluster.consensus.leadership import Leadership
@@ -35,6 +34,7 @@ from allsource.cluster.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
+from allsource.cluster.consensus.quorum import Ballot
 from allsource.cluster.consensus.validation import (
     SURPLUS,
     ProtocolViolation,

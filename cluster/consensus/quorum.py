@@ -49,3 +49,26 @@ def cannot_win(configuration: Configuration, refused: Collection[str]) -> bool:
 
 def _blocked(voters: Collection[str], refused: Collection[str]) -> bool:
     return 2 * sum([voter not in refused for voter in voters]) <= len(voters)
+
+
+class Ballot:
+    """The tally of one election. The candidate votes for itself; the current configuration says whose votes
+    count."""
+
+    __slots__ = ("_granted", "_refused")
+
+    def __init__(self, candidate: str) -> None:
+        self._granted = {candidate}
+        self._refused: set[str] = set()
+
+    def cast(self, voter: str, *, granted: bool) -> None:
+        """Record a voter's response."""
+        (self._granted if granted else self._refused).add(voter)
+
+    def is_won(self, configuration: Configuration) -> bool:
+        """Whether a majority has granted its vote."""
+        return has_majority(configuration, self._granted)
+
+    def is_lost(self, configuration: Configuration) -> bool:
+        """Whether so many voters have refused that no majority is possible."""
+        return cannot_win(configuration, self._refused)

@@ -11,8 +11,7 @@ erasure        when a node may erase a replica
 addresses      finds members that have moved, and rejects unsafe address changes
 placement      initial replica sets and preferred leaders
 liveness       the failure detector
-registry       `NodeRegistry`: one process's view of the cluster
-leader_hints   the leaders that peers report following
+registry       `NodeRegistry`: one process's view of the cluster, and the leaders that peers report
 router         `RequestRouter`: where a request goes
 clocks         the cluster's median wall clock, for event timestamps only
 """

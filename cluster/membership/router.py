@@ -23,8 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from allsource.cluster.membership.leader_hints import LeaderHint
-from allsource.cluster.membership.registry import Node, NodeRegistry
+from allsource.cluster.membership.registry import LeaderHint, Node, NodeRegistry
 from allsource.config import compat
 from allsource.storage.model.errors import NoMajority, NoOwner, NotOwner, Unavailable
 from allsource.storage.model.partition import EntityId, PartitionKey, partition_of

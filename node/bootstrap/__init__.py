@@ -5,5 +5,4 @@ incarnations   the handshake check that detects a stale data directory
 origins        detects a second cluster with the same id, and founders whose settings or data differ
 member_formats keeps deletion records away from members that cannot read them
 peer_events    handles the peer links' events, and starts serving once the peers accept the node
-migrated       the founding map of a cluster that was migrated from log format 1
 """

@@ -48,11 +48,13 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from enum import Enum
 
-from allsource.cluster.membership.changes import is_awaited, with_replica_ids
+from allsource.cluster.membership.changes import founding_map, is_awaited, with_replica_ids
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.founding import founding_id, founding_terms
+from allsource.cluster.membership.placement import replica_sets
 from allsource.cluster.membership.recovery import restored
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import (
@@ -62,9 +64,11 @@ from allsource.cluster.protocol.incarnations import (
     Start,
     check_replica,
 )
+from allsource.config.schema import Settings
 from allsource.node.reconcile.local_replicas import founding_copies
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import DiskFull
+from allsource.storage.migration.format1 import MIGRATED_FROM
+from allsource.storage.model.errors import DiskFull, StorageFault
 from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
 
@@ -79,6 +83,9 @@ _JOINS = "joins"
 _CONFLICT = "conflict"
 _CONFLICT_WITH = "conflict_with"
 _IGNORED = "ignored/"
+
+_SHAPE = "formed"
+"""In format 1: JSON with the members in file order, the partitions and the replication factor."""
 
 
 class JoinState(Enum):
@@ -376,3 +383,29 @@ def _pack_start(start: Start) -> bytes:
 def _unpack_start(stored: bytes) -> Start:
     replica_id, incarnation, nonce = json.loads(stored)
     return Start(replica_id, incarnation, bytes.fromhex(nonce))
+
+
+def founding_map_for(settings: Settings, meta: Storage) -> ClusterMap:
+    """Version 0 of the map for a node's store. Raises `StorageFault` if the store is migrated, has
+    no map yet, and the file describes a different cluster.
+
+    Log format 1 had no cluster map. It placed replicas by the order of the nodes in the file, and a new
+    cluster places them by the order of their ids. A migrated cluster's map must name the nodes that hold
+    the logs, so it uses the old order.
+    """
+    founding = founding_map(settings)
+    if meta.get_meta(MIGRATED_FROM) is None or meta.get_meta(MAP_KEY) is not None:
+        return founding
+    order = [node.id for node in settings.nodes]
+    if (stored := meta.get_meta(_SHAPE)) is not None:
+        shape = json.loads(stored)
+        members, factor = shape["members"], shape["replication_factor"]
+        if (sorted(members), factor) != (sorted(order), settings.replication_factor):
+            raise StorageFault(
+                f"this node's data is from a cluster with the nodes {', '.join(members)} and replication "
+                f"factor {factor}, but the file has {', '.join(order)} and {settings.replication_factor}. "
+                "Upgrade with the old values, then change them with `allsource cluster apply`"
+            )
+        order = members
+    rows = replica_sets(order, settings.partitions, settings.replication_factor)
+    return replace(founding, replicas=(*rows, founding.replicas[founding.control]))

@@ -1,7 +1,6 @@
 """The node's side of consumer groups: assigns partitions to a group's members.
 
-    assignment    computes a balanced, sticky assignment
-    coordinator   tracks one group's members and their partitions
+    coordinator   tracks one group's members, and assigns the partitions to them
     host          the groups that this node coordinates
     lag           measures the lag of groups for the metrics
 

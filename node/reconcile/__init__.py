@@ -1,9 +1,8 @@
 """Brings this node in line with the cluster map, and proposes changes to the map.
 
     reconciler       applies each new version of the map: peers, and replicas to create or drop
-    controller       changes the map, at an operator's request and in automatic follow-up steps
-    local_replicas   the durable record of which replica of each partition this node holds
-    eraser           erases corrupt and released replicas, once an intact one is known to exist
+    controller       changes the map, and erases corrupt and released replicas once an intact one exists
+    local_replicas   the durable record of which replicas this node holds, and which are corrupt
     joining          requests membership for a node that is not in the map
 
 The map is an event stream, and each change is an append with an expected version. So the map needs no

@@ -1,4 +1,4 @@
-"""The durable record of which replica of each partition this data directory holds.
+"""The durable record of which replica of each partition this data directory holds, and which are corrupt.
 
 A replica that restarts with an empty log has lost its Raft votes and entries, so it is a different replica
 with a new number (`cluster.membership.replica_names`). The new number and the empty log are therefore
@@ -7,9 +7,11 @@ written atomically (`Storage.drop`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from allsource.storage.interface import Storage
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.log import PartitionState
 
 _COPY = "copy/"
 _DAMAGED = "damaged/"
@@ -51,5 +53,64 @@ class LocalReplicas:
         the node blocks while it waits for the disk."""
         if numbers:
             meta = {f"{_COPY}{partition}": copy for partition, copy in numbers.items()}
-            meta.update({f"{_DAMAGED}{partition}": b"" for partition in numbers})
+            meta.update({_damage_key(partition): b"" for partition in numbers})
             self._store.drop(*(partition for partition in numbers if partition in self.kept), meta=meta)
+
+
+class DamagedPartitions:
+    """This node's quarantined partitions. `found` describes the corruption, by partition.
+
+    One record that fails its checksum makes the whole replica suspect. The node stops serving that
+    partition, and its peers serve it (RULES.md rule 17). The corruption may be in data that startup never
+    reads, so it is recorded until the node has created a new replica (`controller`).
+
+    If the node restarts before that, it verifies every record and index of the partition. If all are
+    intact, for example because a bad cable or memory was replaced, the replica rejoins as if it had been
+    offline.
+    """
+
+    def __init__(self, store: Storage, partitions: Sequence[int]) -> None:
+        """`partitions`: those that this node hosts."""
+        self._store = store
+        self._partitions = partitions
+        self.found: dict[int, str] = {}
+        for partition in partitions:
+            if found := recorded_damage(store, partition):
+                self.found[partition] = found
+
+    def states(self) -> dict[int, PartitionState]:
+        """Load the consensus state of the intact partitions, and quarantine any that fail to load."""
+        states: dict[int, PartitionState] = {}
+        for partition in self._partitions:
+            if partition not in self.found:
+                try:
+                    states[partition] = self._store.load(partition)
+                except Corrupt as error:
+                    self.add(partition, error.message)
+        return states
+
+    def add(self, partition: int, reason: str) -> None:
+        """Record a corrupt partition durably."""
+        self.found[partition] = reason
+        self._store.put_meta({_damage_key(partition): reason.encode()})
+
+    def replica_replaced(self, partition: int) -> None:
+        """Forget a corrupt replica that was replaced. `LocalReplicas` has cleared the durable record."""
+        self.found.pop(partition, None)
+
+    def verify_again(self) -> list[int]:
+        """Verify the quarantined partitions. Release those that are now intact, and return them."""
+        intact = [p for p in self.found if next(iter(self._store.verify(p)), None) is None]
+        for partition in intact:
+            del self.found[partition]
+            self._store.put_meta({_damage_key(partition): b""})
+        return intact
+
+
+def recorded_damage(store: Storage, partition: int) -> str:
+    """The recorded corruption of a partition, or an empty string."""
+    return (store.get_meta(_damage_key(partition)) or b"").decode()
+
+
+def _damage_key(partition: int) -> str:
+    return f"{_DAMAGED}{partition}"

@@ -5,7 +5,7 @@ is applied in an order that tolerates a crash at any point: store the map, updat
 then create new replicas. After a restart, the stored map and replicas show what is left to do.
 
 A map never erases a replica. A replica that the map reassigns keeps voting until its own log removes it
-(`Ready.released`). A released or corrupt replica stays on the disk until `eraser` knows of an intact one.
+(`Ready.released`). A released or corrupt replica stays on the disk until `Eraser` knows of an intact one.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
-from allsource.node.reconcile.local_replicas import LocalReplicas
+from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.log import PartitionState
@@ -35,7 +35,7 @@ def map_in(page: StreamPage) -> ClusterMap:
     return ClusterMap.decode(page.events()[0].data)
 
 
-class Host(Protocol):
+class ReplicaHost(Protocol):
     """The part of `Driver` that changes which replicas the core hosts."""
 
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None: ...
@@ -43,14 +43,6 @@ class Host(Protocol):
     def host(self, state: PartitionState, copy: int) -> None: ...
 
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
-
-
-class Damage(Protocol):
-    """The part of `DamagedPartitions` that lists corrupt replicas, and forgets replaced ones."""
-
-    found: dict[int, str]
-
-    def replica_replaced(self, partition: int) -> None: ...
 
 
 class Reconciler:
@@ -62,9 +54,9 @@ class Reconciler:
         present: ClusterMap,
         copies: LocalReplicas,
         store: Storage,
-        host: Host,
+        host: ReplicaHost,
         pages: LogReader,
-        damage: Damage,
+        damage: DamagedPartitions,
         log: FilteringBoundLogger,
         *,
         ahead: Callable[[int], str | None],
@@ -183,7 +175,7 @@ class Reconciler:
         return {**self._released, **damaged}
 
     def erase(self, partitions: Collection[int]) -> None:
-        """Erase these unused replicas, and create new ones where the map asks for them. Only `eraser` calls
+        """Erase these unused replicas, and create new ones where the map asks for them. Only `Eraser` calls
         this, and it repeats the call if the disk is full."""
         assert self.unused().keys() >= set(partitions), "a replica in use is never erased"
         if partitions:

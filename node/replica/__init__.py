@@ -3,12 +3,9 @@
     assembly     builds a `ServingNode`
     member       `ServingNode`: acts on the outcomes of consensus
     driver       runs consensus on the event loop, and stops it on any exception
-    monitors     periodic checks of the peers and the disk
-    clock_watch  reports wrong wall clocks
-    quarantine   the durable record of corrupt replicas
+    monitors     periodic checks of the peers, the disk and the wall clocks
     scrub        the background scan for corruption
     scavenger    removes deleted data from the logs and files, in the background and on request
-    cut_guard    keeps scavenging behind the cut of a checkpoint
     exit         exit statuses, and immediate exit after a fatal error
 
 This package opens no socket or file, so one test can run a whole cluster on its own storage and links.

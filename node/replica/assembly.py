@@ -25,13 +25,11 @@ from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.reconcile.controller import Controller
-from allsource.node.reconcile.local_replicas import LocalReplicas
+from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
-from allsource.node.replica.clock_watch import ClockWatch
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.member import ServingNode
-from allsource.node.replica.monitors import DiskWatch, PeerWatch, Poller
-from allsource.node.replica.quarantine import DamagedPartitions
+from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.context import RequestContext

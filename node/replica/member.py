@@ -21,12 +21,11 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.reconcile.reconciler import Reconciler
-from allsource.node.replica.clock_watch import ClockWatch
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_broken_state, end_for_failed_sync
-from allsource.node.replica.monitors import PeerWatch, Poller
-from allsource.node.replica.quarantine import ADVICE, DamagedPartitions
+from allsource.node.replica.monitors import ClockWatch, PeerWatch, Poller
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.read.pages import Pages
@@ -36,6 +35,15 @@ from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import DiskFull
 
 _LEAVING_STEP_S = 0.005
+_DAMAGED = (
+    "a partition is damaged:"
+    " this node has stopped serving it, and its peers serve it. The node fetches a new replica once all"
+    " other replicas are up and have a quorum. Keep the node running, and check whether its disk fails."
+    " With only two replicas, the partition is unavailable until you run allsource unsafe-recover for it"
+    " on the other node. The damaged replica stays on the disk until an intact one is known to exist; if"
+    " it is the only replica, restore a backup"
+)
+"""The log message about a corrupt replica."""
 
 
 class ServingNode:
@@ -108,7 +116,7 @@ class ServingNode:
     def start(self) -> None:
         """Start serving."""
         for partition, reason in self.damage.found.items():
-            self._log.error("a partition is damaged: " + ADVICE, partition=partition, found=reason)
+            self._log.error(_DAMAGED, partition=partition, found=reason)
         self.driver.start()
         self._poller.start()
         self.scrub.start()
@@ -221,7 +229,7 @@ class ServingNode:
         with suppress(DiskFull):  # the next start then has to find the corruption again
             self.damage.add(partition, reason)
         self._instruments.failed()
-        self._log.error("a partition is damaged: " + ADVICE, partition=partition, found=reason)
+        self._log.error(_DAMAGED, partition=partition, found=reason)
 
     def _report_leadership(self, change: RoleChange) -> None:
         if change.role == Role.LEADER:

@@ -10,7 +10,7 @@ The scrub runs in short steps on the event loop, with pauses that keep it within
 starts a day after the previous one started, or when that one ends if that is later. Progress is stored
 after each partition, so that a node that restarts often still completes its passes.
 
-If storage has found a corrupt block (`quarantine.Suspect`), the data around it is copied first, which also
+If storage has found a corrupt block (`Suspect`), the data around it is copied first, which also
 finds all corruption there. This repair runs even when the scrub is disabled, because storage cannot compact
 until it is done.
 """
@@ -19,10 +19,10 @@ from __future__ import annotations
 
 from asyncio import TimerHandle
 from collections.abc import Callable
+from typing import Protocol, runtime_checkable
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.node.replica.quarantine import Suspect
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt
 
@@ -36,6 +36,24 @@ PASS_EVERY_S = 24 * 3600
 AGAIN_S = 1.0
 """The pause before retrying something that may soon succeed."""
 _PROGRESS_KEY = "scrub"
+
+
+@runtime_checkable
+class Suspect(Protocol):
+    """A storage that can know that it has a corrupt block without knowing its contents (`RocksStorage`)."""
+
+    @property
+    def is_suspect(self) -> bool: ...
+
+    def repair_step(self, bytes_max: int) -> bool:
+        """Do one step of repair. Returns False if nothing is left to do.
+
+        Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
+        """
+
+    def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
+        """Read some of a partition's index rows. Returns the bytes read and the next `start`, which is
+        empty at the end. After `Corrupt`, `repair_step` rebuilds that index."""
 
 
 class Scrub:

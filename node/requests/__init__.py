@@ -4,7 +4,7 @@
 
     service    the entry point: routes each attempt of a request
     context    a request in flight, and the deadlines of all of them
-    queue      the bounded queue in front of the write path
+    queue      the bounded queue in front of the write path, and the estimate of its delay
     write/     the leader's write path: decide, batch, propose, respond
     read/      the read path: consistency, pages and long polls
     routing/   requests that this node cannot serve now: forwarded, queued or retried

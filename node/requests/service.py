@@ -51,8 +51,7 @@ from allsource.node.requests.context import Deadlines, Reply, RequestContext, So
 from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.routing.forwarding import Forwarding
-from allsource.node.requests.routing.retries import RetryQueue
-from allsource.node.requests.routing.wait_queue import WaitQueue, leaving
+from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, leaving
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull

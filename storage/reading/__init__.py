@@ -11,5 +11,4 @@ Modules
     committed  finds the end of a stream or tag as of a log index
     retries    decides whether the ids of a deleted append still identify a retry
     entries    a cache of decoded log entries
-    rereads    a cache of the last page read from each stream
 """

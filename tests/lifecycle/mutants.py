@@ -32,7 +32,7 @@ MUTANTS = {
         "mailer has not handled",
     ),
     "retention-deletes-parked-events": Mutant(
-        "node.retention.groups._Parked.follow",
+        "node.retention.service._Parked.follow",
         lambda self, bound: iter(()),
         "start_member('mailer', 'logs'); break_handler('mailer', 'log-1'); append('log-1', 2);"
         " set_policy('log-', 'count', False)",

@@ -14,8 +14,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.reads import Barrier, Reads, _Read
 from allsource.node.requests.write.batcher import Batcher, _Rejection
 from allsource.node.requests.write.log_view import LogView
-from allsource.node.requests.write.pending import PendingAppends, Proposed
-from allsource.node.requests.write.responder import Responder
+from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
 from allsource.storage.model import append
 from allsource.storage.model.append import AppendRequest, result_of, result_of_retry
 from allsource.storage.model.entry import Place, StoredAppend

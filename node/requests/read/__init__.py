@@ -1,7 +1,6 @@
 """The read path: when a read may be served, and how its page is built.
 
 reads          consistency levels and fair scheduling
-long_polls     reads that wait for new events
-waiter_limit   the limit on long polls, and which one to evict
+long_polls     reads that wait for new events, and the limit on them
 pages          builds the result of each kind of read, with the engine in `storage.reading`
 """

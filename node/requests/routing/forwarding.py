@@ -18,7 +18,7 @@ from allsource.cluster.membership.router import HERE, Forward, RequestRouter
 from allsource.cluster.protocol.requests import OnBehalf, PassOn, Request, Result
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.write.service_rate import ServiceRate
+from allsource.node.requests.queue import ServiceRate
 from allsource.storage.model.errors import (
     AllsourceError,
     NoOwner,

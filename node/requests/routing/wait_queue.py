@@ -6,22 +6,28 @@ that came from a peer does not wait: the peer routes it again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import RequestContext
 from allsource.storage.model.errors import AllsourceError, NotOwner, Overloaded, ShuttingDown
+
+_AT_ONCE = 32
 
 
 class WaitQueue:
     """The requests that wait for a route."""
 
-    def __init__(self, leader_of: Callable[[int], str | None], instruments: Instruments, most: int) -> None:
+    def __init__(
+        self, leader_of: Callable[[int], str | None], instruments: Instruments, waiting_max: int
+    ) -> None:
         """`leader_of` returns a partition's leader as this node knows it, as a hint for a peer whose
-        request is sent back. At most `most` requests may wait."""
+        request is sent back. At most `waiting_max` requests may wait."""
         self._leader_of = leader_of
         self._instruments = instruments
-        self._most = most
+        self._waiting_max = waiting_max
         self._contexts: dict[int, list[RequestContext]] = {}
         self._count = 0
         self.is_closed = False
@@ -35,7 +41,7 @@ class WaitQueue:
             self.send_back(context)
         elif self.is_closed:
             self._refuse(context, leaving())
-        elif self._count >= self._most:
+        elif self._count >= self._waiting_max:
             full = Overloaded(
                 f"partition {context.partition} has no leader, and too many requests are waiting for one",
                 partition=context.partition,
@@ -60,18 +66,14 @@ class WaitQueue:
         """The partitions with requests that wait for a leader."""
         return [key for key in self._contexts if key >= 0]
 
-    def take(self, partition: int) -> Sequence[RequestContext]:
-        """Remove and return the requests that wait for the partition's leader."""
-        return self._take(partition)
-
     def take_local(self) -> list[RequestContext]:
         """Remove and return the local reads of all partitions."""
-        return [context for key in list(self._contexts) if key < 0 for context in self._take(key)]
+        return [context for key in list(self._contexts) if key < 0 for context in self.take(key)]
 
     def refuse(self, partition: int, error: AllsourceError) -> None:
         """Fail the requests that wait for the partition's leader with a definite error. Appends in doubt
         keep waiting, because an earlier attempt may have been stored."""
-        for context in self._take(partition):
+        for context in self.take(partition):
             if context.reply is None:
                 continue
             if context.in_doubt:
@@ -83,10 +85,11 @@ class WaitQueue:
         """Fail all waiting requests, and any that arrive later."""
         self.is_closed = True
         for key in list(self._contexts):
-            for context in self._take(key):
+            for context in self.take(key):
                 self.retry(context)
 
-    def _take(self, key: int) -> Sequence[RequestContext]:
+    def take(self, key: int) -> Sequence[RequestContext]:
+        """Remove and return the requests with this key: a partition, for those that wait for its leader."""
         contexts = self._contexts.pop(key, ())
         self._count -= len(contexts)
         return contexts
@@ -103,3 +106,32 @@ def leaving() -> ShuttingDown:
 def _key(context: RequestContext) -> int:
     """The request's table key. Local reads, which any replica can serve, have negative keys."""
     return ~context.partition if context.local else context.partition
+
+
+class RetryQueue:
+    """A FIFO queue of requests to retry. `start` starts one request's next attempt.
+
+    The end of an election, a broken link or a leadership transfer can release tens of thousands of requests
+    at once. Routing, encoding or rejecting each takes microseconds. So they restart in order, as many per
+    iteration as the time budget allows (`cluster.budgets.time_slices`).
+    """
+
+    def __init__(self, scheduler: Scheduler, start: Callable[[RequestContext], None]) -> None:
+        self._scheduler = scheduler
+        self._start = start
+        self._contexts: deque[RequestContext] = deque()
+
+    def add(self, contexts: Iterable[RequestContext]) -> None:
+        """Queue these requests. They start at once if the current time slice allows."""
+        self._contexts.extend(contexts)
+        if self._contexts:
+            self._scheduler.add(self)
+
+    def step(self) -> bool:
+        """Start a few attempts (`time_slices.Worker`)."""
+        contexts = self._contexts
+        for _ in range(min(len(contexts), _AT_ONCE)):
+            context = contexts.popleft()
+            if context.reply is not None:
+                self._start(context)
+        return bool(contexts)

@@ -2,7 +2,7 @@
 
 Appends collect in the bounded `LockFreeEventQueue`. Once per loop iteration, `Batcher.propose_queued`
 drains the queue, decides each append, and proposes a partition's accepted appends as *one* entry. They
-share one write, one sync and one frame per peer. When the entry commits, `responder` responds to all of
+share one write, one sync and one frame per peer. When the entry commits, `Responder` responds to all of
 them. No code awaits an individual append.
 
 A batch (`pending`) is proposed at the end of that run. It is proposed earlier if it is full, or if a
@@ -21,11 +21,9 @@ from allsource.config.schema import Limits
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
-from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.log_view import LogView
-from allsource.node.requests.write.pending import PendingAppends, Proposed, size_in_record
-from allsource.node.requests.write.responder import Responder
-from allsource.node.requests.write.service_rate import ServiceRate
+from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder, size_in_record
 from allsource.node.requests.write.tag_quota import LIMIT, counted
 from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.append import (

@@ -1,4 +1,4 @@
-"""A partition's appends in flight at its leader: the open batch, and the entries that wait for a quorum.
+"""A partition's appends in flight at its leader, from the open batch to their responses.
 
 The appends accepted for a partition in one loop iteration form a *batch*, as far as they fit, and a batch
 becomes one entry (`storage.model.entry`). Until it is proposed, its appends exist only here and in the
@@ -11,13 +11,20 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from allsource.node.requests.context import RequestContext
+from allsource.cluster.budgets.time_slices import Scheduler
+from allsource.cluster.consensus.messages import Role, RoleChange
+from allsource.cluster.protocol.requests import AppendRequest
+from allsource.node.observe.instruments import Instruments
+from allsource.node.requests.context import Consensus, RequestContext
+from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import result_of
+from allsource.storage.model.append import result_of, result_of_retry
 from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
-from allsource.storage.model.history import ORIGIN, stamped
+from allsource.storage.model.errors import AllsourceError, Corrupt
+from allsource.storage.model.history import ORIGIN, current_history, history_at, stamped
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.reading.entries import RecentEntries
 
 GROUP_BYTES_MAX = 256 << 10
 """The most bytes that a batch adds to a record. A larger append gets an entry of its own, so an entry never
@@ -25,6 +32,9 @@ exceeds the larger of the two limits."""
 GROUP_APPENDS_MAX: int = 1_024
 _PART_OVERHEAD = 64
 """Approximate size of a part's header or of a mark, without its names."""
+
+ANSWERED_AT_ONCE = 64
+"""Appends that get their response in one step of a time slice."""
 
 
 class WaitingRetry(NamedTuple):
@@ -160,3 +170,169 @@ def size_in_record(new: NewAppend) -> int:
     for mark in marks:
         size += len(mark.name)
     return size
+
+
+class Responder:
+    """Sends the responses to appends, including retries of appends that are already in the log.
+
+    `retry` receives requests whose attempt here ended without a response. `scheduler` spreads the work over
+    loop iterations, because one commit can complete tens of thousands of appends.
+
+    Invariant: an append is reported as committed only if the entry committed at its index is the one that
+    was proposed, with the same term (RULES.md rules 6 and 32). The response gives its own place in that
+    entry.
+
+    When a leadership ends, all its waiting appends become "in doubt" and are routed again with the same
+    event ids. The two safeguards are independent: responses are correct even if the end of a leadership is
+    never reported.
+    """
+
+    def __init__(
+        self,
+        driver: Consensus,
+        entries: RecentEntries,
+        queue: LockFreeEventQueue[RequestContext],
+        rate: ServiceRate,
+        instruments: Instruments,
+        *,
+        retry: Callable[[RequestContext], None],
+        now_us: Callable[[], int],
+        scheduler: Scheduler,
+    ) -> None:
+        self._driver = driver
+        self._replica = driver.replica
+        self._entries = entries
+        self._queue = queue
+        self._rate = rate
+        self._instruments = instruments
+        self._retry = retry
+        self._now_us = now_us
+        self._scheduler = scheduler
+        self.pending_count = 0
+        """The number of accepted appends that wait for a quorum."""
+
+    def unanswered(self) -> int:
+        """How many appends are queued or waiting for a quorum."""
+        return len(self._queue) + self.pending_count
+
+    def committed(self, backlog: PendingAppends, commit: int) -> None:
+        """Record the new commit index, and schedule the responses that waited for it."""
+        backlog.commit = commit
+        if backlog.pending or backlog.waiting:
+            self._scheduler.add(backlog)
+
+    def answer(self, backlog: PendingAppends) -> bool:
+        """Respond to some committed appends, oldest first. Returns True if more are due."""
+        if backlog.pending and backlog.pending[0].entry.index <= backlog.commit:
+            self._answer_pending(backlog)
+            if backlog.pending and backlog.pending[0].entry.index <= backlog.commit:
+                return True
+        if backlog.waiting:
+            self._answer_waiting(backlog)
+        return False
+
+    def _answer_pending(self, backlog: PendingAppends) -> None:
+        pending, partition, commit = backlog.pending, backlog.view.partition, backlog.commit
+        now = self._now_us()
+        term_at = self._replica.entry_term
+        term = term_at(partition, commit)
+        history = current_history(self._replica.lineage(partition))
+        taken = appends = events = size = 0
+        while pending and pending[0].entry.index <= commit and taken < ANSWERED_AT_ONCE:
+            proposed = pending[0]
+            entry = proposed.entry
+            # If the newest committed entry has the same term, this node proposed both, so they are in the
+            # same log. An entry from an older term has to be looked up.
+            if entry.term != term and term_at(partition, entry.index) != entry.term:
+                pending.popleft()
+                taken += len(proposed)
+                self._lose(proposed.unanswered())
+                continue
+            answers = proposed.answers(ANSWERED_AT_ONCE - taken, history)
+            if not proposed:
+                pending.popleft()
+                events += entry.count
+                size += len(entry.record)
+                self._entries.offer(entry)
+            taken += len(answers)
+            appends += len(answers)
+            for context, result in answers:
+                context.finish(result)
+                self._instruments.append_waited(now - context.started_us)
+        self.pending_count -= taken
+        if len(self._queue):
+            self._driver.schedule()
+        self._instruments.appended(appends, events, size)
+        self._rate.served(taken, self.unanswered(), now)
+
+    def _answer_waiting(self, backlog: PendingAppends) -> None:
+        waiting, backlog.waiting = backlog.waiting, []
+        for retry in waiting:
+            if retry.place.index > backlog.commit:
+                backlog.waiting.append(retry)
+            elif self._replica.entry_term(backlog.view.partition, retry.place.index) == retry.term:
+                self._answer_again(retry.place, retry.context)
+            else:
+                self._lose([retry.context])
+
+    def changed(self, backlog: PendingAppends, change: RoleChange) -> None:
+        """Handle a change of the Raft group's role, term or leader. Appends from an earlier leadership are
+        now in doubt, and the cached view of the log may be stale."""
+        while self.answer(backlog):  # committed entries stay committed under any leader
+            pass
+        leads_in = change.term if change.role == Role.LEADER else None
+        pending, backlog.pending = backlog.pending, deque()
+        lost: list[RequestContext] = []
+        for proposed in pending:  # the batcher can propose in a new term before this call
+            if proposed.entry.term == leads_in:
+                backlog.pending.append(proposed)
+            else:
+                lost += proposed.unanswered()
+        if not backlog.pending:
+            backlog.view.forget()
+        self.pending_count -= len(lost)
+        self._driver.schedule()
+        waiting, backlog.waiting = backlog.waiting, []
+        self._lose(lost + [retry.context for retry in waiting])
+
+    def _lose(self, contexts: list[RequestContext]) -> None:
+        """Mark these requests as in doubt, and route them again."""
+        for context in contexts:
+            context.lost()
+            self._retry(context)
+
+    def again(self, backlog: PendingAppends, place: Place, context: RequestContext) -> None:
+        """Respond to a retry from the entry that holds its append, once that entry is committed."""
+        partition = context.partition
+        if place.index > self._replica.commit_index(partition):
+            context.out = True
+            backlog.waiting.append(
+                WaitingRetry(self._replica.entry_term(partition, place.index), place, context)
+            )
+        else:
+            self._answer_again(place, context)
+
+    def _answer_again(self, place: Place, context: RequestContext) -> None:
+        """Respond with the result of the one append at `place`, not of its whole entry."""
+        if context.reply is not None:
+            request = context.request
+            assert isinstance(request, AppendRequest)
+            try:
+                (entry,) = self._entries.at(context.partition, [place.index])
+                history = history_at(self._replica.lineage(context.partition), place.index)
+                stored = entry.stored(place.ordinal, history)
+                answer = result_of_retry(request, stored, entry.content(place.ordinal))
+            except Corrupt as error:
+                self._driver.quarantine(context.partition, error)
+                self._lose([context])
+                return
+            if isinstance(answer, AllsourceError):
+                self.refuse(context, answer)
+            else:
+                self._instruments.duplicate()
+                context.finish(answer)
+
+    def refuse(self, context: RequestContext, error: AllsourceError) -> None:
+        """Fail a request with the current attempt's error."""
+        if context.reply is not None:  # otherwise it has already timed out
+            self._instruments.refused(context.refuse(error))

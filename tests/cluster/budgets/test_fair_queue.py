@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.cluster.budgets.fair_queue import FairQueue
+from allsource.cluster.budgets.time_slices import FairQueue
 
 
 def taken(queue: FairQueue[str], most: int = 100) -> list[str]:

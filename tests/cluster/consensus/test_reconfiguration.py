@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 import pytest
 
 from allsource.cluster.consensus.quorum import has_majority
-from allsource.cluster.consensus.reconfiguration import next_configuration
+from allsource.cluster.consensus.reassignment import next_configuration
 from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import Configuration
 

@@ -8,7 +8,7 @@ import pytest
 import structlog
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, StreamPage
-from allsource.node.reconcile.eraser import PAGE_EVENTS, Eraser
+from allsource.node.reconcile.controller import PAGE_EVENTS, Eraser
 from allsource.storage.model.errors import NoOwner, NotFound
 from tests.support.reconciling import Case
 

@@ -6,7 +6,7 @@ import structlog
 
 from allsource.cli.control.status import ClusterStatus
 from allsource.cluster.membership.clocks import ClusterClock
-from allsource.node.replica.clock_watch import STEP_REPORTED_US, ClockWatch
+from allsource.node.replica.monitors import STEP_REPORTED_US, ClockWatch
 from tests.node.appends import append, events
 from tests.node.members import Cluster, until
 from tests.node.observe.exposition import sampled

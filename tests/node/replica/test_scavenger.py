@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from allsource.cluster.protocol.requests import ReadMark, ReadStream
 from allsource.config.schema import ScavengeSettings
-from allsource.node.replica import cut_guard, scavenger
+from allsource.node.replica import scavenger
 from allsource.storage.model import deletions
 from allsource.storage.model import scavenge as model
 from allsource.storage.model.append import AppendRequest, append_part, deletion_request
@@ -160,7 +160,7 @@ async def test_no_rewrite_rests_on_a_record_after_the_cut_of_a_checkpoint(monkey
 
 
 async def test_a_cut_without_a_checkpoint_delays_a_request_only_briefly(monkeypatch):
-    monkeypatch.setattr(cut_guard, "REQUESTED_LIMIT_US", 50_000)
+    monkeypatch.setattr(scavenger, "REQUESTED_LIMIT_US", 50_000)
     async with nodes(1) as cluster:
         await append(cluster)
         cluster.members["n1"].scavenger.cuts.expect_cut()

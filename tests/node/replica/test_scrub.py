@@ -11,13 +11,13 @@ from random import Random
 import pytest
 import structlog
 
-from allsource.node.replica.quarantine import Suspect
 from allsource.node.replica.scrub import (
     INDEX_STEP_BYTES,
     PASS_EVERY_S,
     REPAIR_BYTES_PER_S,
     STEP_BYTES,
     Scrub,
+    Suspect,
 )
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.interface import Checked, Storage

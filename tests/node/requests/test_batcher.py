@@ -19,7 +19,7 @@ from allsource.node.requests.write.batcher import (
     RUN_US,
     SHARED_RUN_US,
 )
-from allsource.node.requests.write.responder import ANSWERED_AT_ONCE
+from allsource.node.requests.write.pending import ANSWERED_AT_ONCE
 from allsource.storage.model.chunks import Chunk, pack_events
 from allsource.storage.model.errors import (
     Corrupt,

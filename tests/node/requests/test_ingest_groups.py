@@ -11,8 +11,7 @@ from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
 from allsource.node.observe import metrics as names
-from allsource.node.requests.write.pending import GROUP_APPENDS_MAX, GROUP_BYTES_MAX
-from allsource.node.requests.write.responder import ANSWERED_AT_ONCE
+from allsource.node.requests.write.pending import ANSWERED_AT_ONCE, GROUP_APPENDS_MAX, GROUP_BYTES_MAX
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (

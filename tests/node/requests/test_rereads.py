@@ -11,7 +11,7 @@ from allsource.cluster.protocol.codec import encode_result
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.schema import Limits
 from allsource.node.requests.read.pages import Pages
-from allsource.storage.reading.rereads import Rereads
+from allsource.storage.reading.reader import Rereads
 from tests.node.requests.read_path import Log
 
 COUNTS = (1, 1, 3, 1, 300, 1, 2)

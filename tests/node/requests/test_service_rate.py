@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.node.requests.write.service_rate import WINDOW_US, ServiceRate
+from allsource.node.requests.queue import WINDOW_US, ServiceRate
 
 
 def serve(pace: ServiceRate, count: int, left: int, windows: int = 4, now: int = 0) -> None:

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from rocksdict import BottommostLevelCompaction, CompactOptions
 
-from allsource.node.replica.quarantine import DamagedPartitions
+from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.storage.rocksdb import contiguity, keys
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
