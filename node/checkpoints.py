@@ -96,8 +96,8 @@ class Checkpoints:
     async def remove(self, name: str) -> dict[str, Any]:
         """Remove a checkpoint, and return its metadata. Raises as `remove_checkpoint` does."""
         self._check_supported()
-        found = await asyncio.to_thread(remove_checkpoint, self._data_dir / CHECKPOINTS, name)
-        return self._metadata(found)
+        info = await asyncio.to_thread(remove_checkpoint, self._data_dir / CHECKPOINTS, name)
+        return self._metadata(info)
 
     def _take(self, place: Path, cut: Sequence[int] | None) -> None:
         self._storage.checkpoint(place)
@@ -116,8 +116,8 @@ class Checkpoints:
     async def listed(self) -> dict[str, Any]:
         """This node's checkpoints, as JSON."""
         self._check_supported()
-        found = await asyncio.to_thread(list_checkpoints, self._data_dir / CHECKPOINTS)
-        return {"node": self._node_id, "checkpoints": [self._metadata(one) for one in found]}
+        infos = await asyncio.to_thread(list_checkpoints, self._data_dir / CHECKPOINTS)
+        return {"node": self._node_id, "checkpoints": [self._metadata(info) for info in infos]}
 
     async def copies(self) -> tuple[list[tuple[dict[str, Any], Purged]], list[Path]]:
         """Every copy of the store in the data directory: the checkpoints, as JSON and with what they do not
@@ -129,8 +129,8 @@ class Checkpoints:
         with explained(folder, "read"):
             paths = set(folder.iterdir() if folder.is_dir() else ()) - {folder / "lost+found"}
             paths.update(folder.parent.glob(f".*{UNFINISHED}"))
-            listed = {folder / one.name: one for one in list_checkpoints(folder)}
-        checkpoints = [(self._metadata(one), _read_purged(path)) for path, one in listed.items()]
+            listed = {folder / info.name: info for info in list_checkpoints(folder)}
+        checkpoints = [(self._metadata(info), _read_purged(path)) for path, info in listed.items()]
         return checkpoints, sorted(paths.difference(listed))
 
     def _purged(self) -> Purged:

@@ -372,16 +372,16 @@ def _recheck_quarantined(storage: Storage, settings: Settings, log: FilteringBou
 def _log_forced_recoveries(storage: Storage, settings: Settings, log: FilteringBoundLogger) -> None:
     """Log, once, each partition that was recovered by force (rule 30)."""
     for partition in range(settings.partitions + 1):
-        if said := storage.get_meta(f"{FORCED}{partition}"):
-            log.warning("a partition was recovered by force", partition=partition, how=said.decode())
+        if report := storage.get_meta(f"{FORCED}{partition}"):
+            log.warning("a partition was recovered by force", partition=partition, how=report.decode())
             storage.put_meta({f"{FORCED}{partition}": b""})
 
 
 def _log_durability(settings: Settings, node_id: str, log: FilteringBoundLogger) -> None:
     promise = guarantee_of(settings)
-    say = log.warning if promise.is_weak else log.info
+    write = log.warning if promise.is_weak else log.info
     place = _data_dir(settings, node_id)
-    say(
+    write(
         "storage is open",
         backend=settings.storage.backend,
         **({"data_dir": place} if place else {}),
@@ -486,15 +486,15 @@ async def warn_about_loopback(settings: Settings, node_id: str, log: FilteringBo
 
     while len(settings.nodes) > 1:
         await asyncio.gather(*map(look_up, hosts - addresses.keys()))
-        for found in loopback_hosts(settings, node_id, addresses):
-            if found not in reported:
-                reported.add(found)
+        for loopback in loopback_hosts(settings, node_id, addresses):
+            if loopback not in reported:
+                reported.add(loopback)
                 log.warning(
                     "a host resolves to a loopback address, but other nodes are on other machines",
-                    host_of=found.node,
-                    host=found.host,
-                    address=addresses[found.host][0],
-                    advice=found.advice,
+                    host_of=loopback.node,
+                    host=loopback.host,
+                    address=addresses[loopback.host][0],
+                    advice=loopback.advice,
                 )
         if hosts <= addresses.keys():
             return

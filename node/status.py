@@ -321,7 +321,7 @@ class NodeStatus:
             yield "group_members", members, name
             yield "group_events_behind", lag, name
         yield "retention_suspended", member is not None and member.retention.stored.suspended
-        clocks = member.clock_watch.figures if member is not None else ClockMetrics()
+        clocks = member.clock_watch.metrics if member is not None else ClockMetrics()
         yield "clock_offset_seconds", clocks.offset_s
         yield "clock_step_seconds", clocks.step_s
         yield "clock_timestamps_ahead_seconds", clocks.timestamps_ahead_s
@@ -353,7 +353,7 @@ class NodeStatus:
         member = self._member()
         if member is None:
             return {}
-        busy = member.service.groups.figures()
+        busy = member.service.groups.metrics()
         led = [
             partition for partition in range(self._settings.partitions) if member.core.is_leader(partition)
         ]
@@ -373,7 +373,7 @@ class NodeStatus:
     def storage_properties(self) -> Mapping[str, int]:
         """The storage backend's own metrics, and those of the scrub and the scavenger."""
         member = self._member()
-        own = {} if member is None else member.scrub.figures() | member.scavenger.figures()
+        own = {} if member is None else member.scrub.metrics() | member.scavenger.metrics()
         return {**self._storage.properties(), **own}
 
 

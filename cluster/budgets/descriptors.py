@@ -64,5 +64,5 @@ def caps_for(descriptors: int, nodes: int) -> Caps:
 
 def wanted(soft: int, hard: int, unlimited: int) -> int:
     """The soft limit to request. `unlimited` is the system's value for no limit."""
-    most = DESCRIPTORS_WANTED if hard == unlimited else min(hard, DESCRIPTORS_WANTED)
-    return soft if soft == unlimited else max(soft, most)
+    limit = DESCRIPTORS_WANTED if hard == unlimited else min(hard, DESCRIPTORS_WANTED)
+    return soft if soft == unlimited else max(soft, limit)

@@ -173,10 +173,10 @@ class RequestInbox:
         """Respond to a request. The connection discards the response if it has ended."""
         self.in_flight -= 1
         self._unsettled += 1
-        most = self.in_flight_max
-        if most is None:
+        limit = self.in_flight_max
+        if limit is None:
             self.settle()
-        elif self.in_flight + 1 == most:
+        elif self.in_flight + 1 == limit:
             self.go_on()
         self._connection.answer(request_id, result)
 
@@ -189,8 +189,8 @@ class RequestInbox:
     def release_slots(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
-        most = self.in_flight_max
-        was_full = most is not None and self.in_flight >= most
+        limit = self.in_flight_max
+        was_full = limit is not None and self.in_flight >= limit
         self.in_flight -= more
         self.long_polls += more
         if self.share is not None:
@@ -253,13 +253,13 @@ class RequestInbox:
 
     def _room(self, now_us: int, first: Request | Rejected) -> int:
         """How many requests may start now."""
-        room, most, share = BATCH_MAX, self.in_flight_max, self.share
+        room, limit, share = BATCH_MAX, self.in_flight_max, self.share
         if share is not None:
             self.settle()
             room = min(room, share.room(self, now_us, first))
-        if room > 0 and most is not None:
-            is_open = self.in_flight < most and self._connection.accepts_responses()
-            room = min(room, most - self.in_flight) if is_open else 0
+        if room > 0 and limit is not None:
+            is_open = self.in_flight < limit and self._connection.accepts_responses()
+            room = min(room, limit - self.in_flight) if is_open else 0
             if not room and share is not None:
                 share.pass_on()
         return room

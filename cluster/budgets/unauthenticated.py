@@ -18,10 +18,10 @@ T = TypeVar("T", bound=Hashable)
 
 
 class UnauthenticatedConnections(Generic[T]):
-    """At most `most` unauthenticated connections, grouped by source, in arrival order."""
+    """At most `count_max` unauthenticated connections, grouped by source, in arrival order."""
 
-    def __init__(self, most: int = UNAUTHENTICATED_MAX) -> None:
-        self._most = most
+    def __init__(self, count_max: int = UNAUTHENTICATED_MAX) -> None:
+        self._count_max = count_max
         self._by_origin: dict[str, dict[T, None]] = {}
         self._origin_of: dict[T, str] = {}
 
@@ -33,7 +33,7 @@ class UnauthenticatedConnections(Generic[T]):
         close."""
         self._origin_of[connection] = origin
         self._by_origin.setdefault(origin, {})[connection] = None
-        if len(self) <= self._most:
+        if len(self) <= self._count_max:
             return None
         group = max(self._by_origin.values(), key=len)
         oldest = next(iter(group))

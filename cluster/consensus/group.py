@@ -306,14 +306,16 @@ class Group:
                 # A sole voter's own vote decides, so it must be durable first (rule 1): after a crash, we
                 # could otherwise forget the term and lead it twice. The vote comes back to us like a
                 # peer's.
-                own = VoteReply(self.partition, term, True, pre, self.copy)
-                self.durable_out.append((self.node_id, own))
+                own_vote = VoteReply(self.partition, term, True, pre, self.copy)
+                self.durable_out.append((self.node_id, own_vote))
                 self.deadline = NEVER
             return
         last_index, last_term = self.log.last_index, self.log.last_term
-        ask = RequestVote(self.partition, term, last_index, last_term, pre, self._transferred, self.copy)
+        request = RequestVote(
+            self.partition, term, last_index, last_term, pre, self._transferred, self.copy
+        )
         for peer in self.other_voters():
-            self.durable_out.append((peer, ask))
+            self.durable_out.append((peer, request))
 
     @property
     def votes(self) -> bool:
@@ -325,7 +327,9 @@ class Group:
         log, replica = self.log, self.replica
         if replica in log.configuration.voters:  # the common case
             return True
-        return any(replica in one.members() for one in log.configurations_from(self.commit))
+        return any(
+            replica in configuration.members() for configuration in log.configurations_from(self.commit)
+        )
 
     def other_voters(self) -> list[str]:
         """The other nodes that vote in the current configuration."""
@@ -338,8 +342,8 @@ class Group:
         if not reply.granted and reply.term > self.term:
             self._follow(reply.term, None, now)
             return
-        asked = self.term + 1 if reply.pre else self.term
-        if self.role is not expected_role or (reply.granted and reply.term != asked):
+        requested_term = self.term + 1 if reply.pre else self.term
+        if self.role is not expected_role or (reply.granted and reply.term != requested_term):
             return
         if sender != self.node_id:
             self._environment.link_moved(sender, now)
@@ -358,34 +362,34 @@ class Group:
 
     # ------------------------------------------------------------------ voting
 
-    def _on_request_vote(self, sender: str, ask: RequestVote, now: int) -> None:
+    def _on_request_vote(self, sender: str, request: RequestVote, now: int) -> None:
         """The candidate's log decides whose vote counts, not ours (rule 39). We may not know yet that we
         are a voter, and a group that has just lost another voter would wait for us forever."""
-        check_vote(ask)
-        if ask.term < self.term or (ask.pre and ask.term == self.term):
-            self._answer_vote(sender, ask, granted=False)
+        check_vote(request)
+        if request.term < self.term or (request.pre and request.term == self.term):
+            self._answer_vote(sender, request, granted=False)
             return
-        if not ask.transfer and self._has_live_leader(now):
+        if not request.transfer and self._has_live_leader(now):
             # Rule 12: a node that merely cannot hear a live leader must not depose it. A pre-vote gets a
             # rejection, so that the sender stops waiting; a real vote request must not change our term.
-            if ask.pre:
-                self._answer_vote(sender, ask, granted=False)
+            if request.pre:
+                self._answer_vote(sender, request, granted=False)
             return
-        if not ask.pre and ask.term > self.term:
-            self._follow(ask.term, None, now)
-        current = self.log.is_current(ask.last_index, ask.last_term)
-        candidate = replica_name(sender, ask.copy)
-        free = ask.pre or self.vote in ("", candidate)
+        if not request.pre and request.term > self.term:
+            self._follow(request.term, None, now)
+        current = self.log.is_current(request.last_index, request.last_term)
+        candidate = replica_name(sender, request.copy)
+        free = request.pre or self.vote in ("", candidate)
         if current and free:
-            if not ask.pre:
+            if not request.pre:
                 # A pre-candidate yields to a real candidate.
                 self.role = Role.FOLLOWER
                 self.vote = candidate
                 self._environment.touch(self.partition)
                 self._campaign_soon(now)
-            self._answer_vote(sender, ask, granted=True)
+            self._answer_vote(sender, request, granted=True)
             return
-        self._answer_vote(sender, ask, granted=False)
+        self._answer_vote(sender, request, granted=False)
         if not current and self.leader is None:
             # Rule 13: the candidate's log is older than ours, so campaign without waiting for our rank.
             self._wake(min(self.deadline, now + self._environment.jitter(2_000)))
@@ -398,9 +402,9 @@ class Group:
             and now - self._leader_contact_us < self._environment.config.suspicion_us
         )
 
-    def _answer_vote(self, sender: str, ask: RequestVote, *, granted: bool) -> None:
-        term = ask.term if granted else self.term
-        self.durable_out.append((sender, VoteReply(self.partition, term, granted, ask.pre, self.copy)))
+    def _answer_vote(self, sender: str, request: RequestVote, *, granted: bool) -> None:
+        term = request.term if granted else self.term
+        self.durable_out.append((sender, VoteReply(self.partition, term, granted, request.pre, self.copy)))
         self._environment.touch(self.partition)
 
     def _enter_term(self, term: int, vote: str) -> None:
@@ -756,8 +760,8 @@ class Group:
 
     def take_change(self) -> RoleChange | None:
         """The change of role, term or leader since the last call."""
-        told = self._reported_role
-        if self.term == told.term and self.role is told.role and self.leader == told.leader:
+        reported = self._reported_role
+        if self.term == reported.term and self.role is reported.role and self.leader == reported.leader:
             return None
         self._reported_role = RoleChange(self.partition, self.term, self.role, self.leader)
         return self._reported_role

@@ -310,7 +310,7 @@ class Leadership:
 
     def appends(self, commit: int, partition: int, now: int) -> list[tuple[str, Message]]:
         """The appends that the followers' windows allow now, as `(peer, message)`."""
-        found: list[tuple[str, Message]] = []
+        messages: list[tuple[str, Message]] = []
         config, last = self._config, self._log.last_index
         for progress in self.progress.values():
             while (
@@ -319,8 +319,8 @@ class Leadership:
                 and self._environment.reaches(progress.node)
                 and (message := self._append_to(progress, commit, partition, now)) is not None
             ):
-                found.append((progress.node, message))
-        return found
+                messages.append((progress.node, message))
+        return messages
 
     def _append_to(self, progress: Progress, commit: int, partition: int, now: int) -> Append | None:
         """The next append for a follower. Entries that are no longer in memory go from disk to the wire as
@@ -371,15 +371,15 @@ class Leadership:
         """Probe again the followers to which a message seems lost, as happens when a connection breaks.
         True if there were any."""
         oldest = now - self._config.suspicion_us // 2
-        found = False
+        has_retried = False
         for progress in self.progress.values():
             since = progress.silent_since()
             if since is None or since > oldest:
                 continue
             if since + self._environment.transit_us(progress.node) <= oldest:  # or still in flight
                 progress.probe()
-                found = True
-        return found
+                has_retried = True
+        return has_retried
 
     # -- leadership transfer (thesis §3.10, rule 20)
 

@@ -126,21 +126,21 @@ class RaftLog:
         last = min(last, self.last_index)
         if first > last:
             return []
-        found: list[Entry] = []
+        entries: list[Entry] = []
         size = 0
         start = first - self._tail[0].index
         for i in range(start, last - self._tail[0].index + 1):
             entry = self._tail[i]
             size += len(entry.record)
-            if found and size > bytes_max:
+            if entries and size > bytes_max:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     def configurations_from(self, commit: int) -> list[Configuration]:
         """The newest committed configuration, and all later ones."""
-        first = bisect_right(self._configurations, commit, key=lambda one: one.index)
-        return [one.configuration for one in self._configurations[max(0, first - 1) :]]
+        first = bisect_right(self._configurations, commit, key=lambda logged: logged.index)
+        return [logged.configuration for logged in self._configurations[max(0, first - 1) :]]
 
     # -- changing
 

@@ -223,10 +223,10 @@ class MultiRaft(Environment):
         return False
 
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
-        most = self.config.link_inflight_bytes_max
+        limit = self.config.link_inflight_bytes_max
         if from_disk:
-            most //= 2  # leave capacity for new entries
-        if self._inflight_bytes(peer) < most:
+            limit //= 2  # leave capacity for new entries
+        if self._inflight_bytes(peer) < limit:
             return True
         self._starved[partition] = None
         self._is_crowded = True
@@ -272,15 +272,17 @@ class MultiRaft(Environment):
             if self._links.echoed(sender, message.number, now):
                 self.registry.set_node_reached(sender, True)
 
-    def _on_read_round(self, sender: str, ask: ReadRound) -> None:
+    def _on_read_round(self, sender: str, request: ReadRound) -> None:
         """Confirm the groups in which we are still in the sender's term: we have not voted in a later one,
         so to us it is still the leader."""
         groups = self.groups
         agreed = [
-            (p, term, groups[p].copy) for p, term in ask.groups if p in groups and groups[p].term == term
+            (p, term, groups[p].copy)
+            for p, term in request.groups
+            if p in groups and groups[p].term == term
         ]
         if agreed:
-            self._send(sender, ReadRoundReply(ask.round, agreed))
+            self._send(sender, ReadRoundReply(request.round, agreed))
 
     def receive_beat(self, sender: str, beat: Heartbeat, now: int) -> None:
         """Handle a heartbeat from a peer. Raises `ProtocolViolation`.
@@ -298,23 +300,23 @@ class MultiRaft(Environment):
         self._balance.beat(sender, beat)
         self._moves.heard(sender, beat)
         self._judge(now)
-        for line in beat.groups:
-            self.registry.leader_hints.heard(sender, line.partition, line.leader, line.term)
-            group = self.groups.get(line.partition)
+        for status in beat.groups:
+            self.registry.leader_hints.heard(sender, status.partition, status.leader, status.term)
+            group = self.groups.get(status.partition)
             if group is not None:
-                group.beat(sender, line, now)
-            elif not self.registry.has(line.partition):
-                raise ProtocolViolation(f"no partition {line.partition}")
-            elif line.leader == sender:
-                check_term(line.term, self.registry.term_of(line.partition), line.partition)
-                self.registry.record_leader(line.partition, sender, line.term)
-            elif self.registry.leader_of(line.partition) == sender:
-                self.registry.record_leader(line.partition, None, line.term)
+                group.beat(sender, status, now)
+            elif not self.registry.has(status.partition):
+                raise ProtocolViolation(f"no partition {status.partition}")
+            elif status.leader == sender:
+                check_term(status.term, self.registry.term_of(status.partition), status.partition)
+                self.registry.record_leader(status.partition, sender, status.term)
+            elif self.registry.leader_of(status.partition) == sender:
+                self.registry.record_leader(status.partition, None, status.term)
         for partition in beat.damaged:  # a quarantined replica has no line that could say it stepped down
             is_remote = partition not in self.groups and self.registry.has(partition)
             if is_remote and self.registry.leader_of(partition) == sender:
                 self.registry.record_leader(partition, None, self.registry.term_of(partition))
-        for partition in self._led - {line.partition for line in beat.groups}:
+        for partition in self._led - {status.partition for status in beat.groups}:
             self.groups[partition].peer_keeps_none(sender, now)
 
     def peer_connected(self, peer: str, now: int) -> None:
@@ -801,16 +803,16 @@ class MultiRaft(Environment):
         self._beat_sequence += 1
         hears = tuple([peer for peer in self._peers if self.reaches(peer)])
         may_lead = self.may_campaign() and not self._moves.is_arriving(self.groups.values())
-        lines = [self._line(group, may_lead) for group in self.groups.values()]
+        statuses = [self._status_of(group, may_lead) for group in self.groups.values()]
         damaged = self.damaged[self.node_id]
         readiness = self._readiness
         leaving, yields = readiness is Readiness.LEAVES, readiness is Readiness.YIELDS
         beat = Heartbeat(
-            self._beat_sequence, lines, leaving, yields, hears, damaged, map_version=self.map_version
+            self._beat_sequence, statuses, leaving, yields, hears, damaged, map_version=self.map_version
         )
         return dict.fromkeys(self._peers, beat)
 
-    def _line(self, group: Group, may_lead: bool) -> GroupStatus:
+    def _status_of(self, group: Group, may_lead: bool) -> GroupStatus:
         return GroupStatus(
             group.partition,
             group.term,
@@ -886,12 +888,12 @@ class MultiRaft(Environment):
         replica that this leader does not know of yet. Partitions that are being reassigned are therefore
         left out.
         """
-        found = []
+        ends = []
         for partition, group in self.groups.items():
             progress = group.leadership.voter_at(peer) if group.leadership is not None else None
             if progress is not None and progress.match and not self.is_moving(partition):
-                found.append(LogEnd(partition, group.term, progress.match))
-        return found
+                ends.append(LogEnd(partition, group.term, progress.match))
+        return ends
 
     def moves(self) -> list[Move]:
         """The partitions that this node leads and whose voters differ from the newest map."""

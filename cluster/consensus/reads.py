@@ -261,12 +261,12 @@ class ReadRounds:
 
 @lru_cache(maxsize=1024)
 def _peers_to_ask(
-    configuration: Configuration, own: str, fastest: tuple[str, ...]
+    configuration: Configuration, own_replica: str, fastest: tuple[str, ...]
 ) -> tuple[list[str], bool]:
     """The other voters' nodes, and whether some are omitted because the `fastest` make a majority with the
-    replica `own`."""
-    others = {*configuration.voters, *configuration.outgoing} - {own}
+    replica `own_replica`."""
+    others = {*configuration.voters, *configuration.outgoing} - {own_replica}
     asked = {replica for replica in others if node_of(replica) in fastest}
-    if not has_majority(configuration, asked | {own}):
+    if not has_majority(configuration, asked | {own_replica}):
         asked = others
-    return sorted({node_of(replica) for replica in asked} - {node_of(own)}), asked != others
+    return sorted({node_of(replica) for replica in asked} - {node_of(own_replica)}), asked != others

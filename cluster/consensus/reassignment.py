@@ -152,12 +152,12 @@ class Moves:
         voters = group.log.configuration.voters
         ready = [
             replica
-            for replica, one in leadership.progress.items()
-            if leadership.keeps_up(one)
-            and one.node not in self._busy
+            for replica, follower in leadership.progress.items()
+            if leadership.keeps_up(follower)
+            and follower.node not in self._busy
             and (
                 (replica in voters and not self._is_replaced(group.partition, replica))
-                or self._has_same_map(one.node)
+                or self._has_same_map(follower.node)
             )
         ]
         step = next_configuration(group.log.configuration, goal, group.replica, ready)
@@ -302,7 +302,7 @@ class Moves:
         if not (self._has_same_map(leader) and self.is_settled_by(leader, partition, group.term)):
             return False
         configurations = group.log.configurations_from(group.commit)
-        return not any(group.replica in one.members() for one in configurations)
+        return not any(group.replica in configuration.members() for configuration in configurations)
 
     def _wants(self, group: Group) -> bool:
         if group.partition == self._control and self._is_member:

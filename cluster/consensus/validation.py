@@ -54,11 +54,11 @@ def was_forced_since(term: int, last_term: int) -> bool:
     return term - last_term > MISSED_TERMS_MAX // 2
 
 
-def check_term(term: int, own: int, partition: int) -> None:
-    """Reject a term that is too far above our `own` to result from elections."""
-    if term > own + TERM_JUMP_MAX or term > TERM_MAX:
+def check_term(term: int, own_term: int, partition: int) -> None:
+    """Reject a term that is too far above our `own_term` to result from elections."""
+    if term > own_term + TERM_JUMP_MAX or term > TERM_MAX:
         raise ProtocolViolation(
-            f"partition {partition}: term {term} is implausibly far above our term {own}"
+            f"partition {partition}: term {term} is implausibly far above our term {own_term}"
         )
 
 
@@ -133,12 +133,12 @@ def check_reply(reply: AppendReply, last_index: int) -> None:
         )
 
 
-def check_vote(ask: RequestVote) -> None:
+def check_vote(request: RequestVote) -> None:
     """Reject a candidate whose log is newer than its term."""
-    if ask.last_term > ask.term or ask.last_index > INDEX_MAX:
+    if request.last_term > request.term or request.last_index > INDEX_MAX:
         raise ProtocolViolation(
-            f"partition {ask.partition}: a candidate of term {ask.term} with a log up to "
-            f"{ask.last_index}/{ask.last_term}"
+            f"partition {request.partition}: a candidate of term {request.term} with a log up to "
+            f"{request.last_index}/{request.last_term}"
         )
 
 

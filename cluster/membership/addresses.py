@@ -75,7 +75,10 @@ class AddressBook(Mapping[str, Address]):
             return self._dialable(member.id, announced)
         known = (in_map, self._listed.get(member.id, in_map))
         assert reached is not None, "this node knows its own endpoint"
-        return next((one for one in known if one.address == reached), Endpoint(*reached, member.http_port))
+        return next(
+            (endpoint for endpoint in known if endpoint.address == reached),
+            Endpoint(*reached, member.http_port),
+        )
 
     def _dialable(self, node: str, endpoint: Endpoint) -> Endpoint:
         """A node that listens on all interfaces is dialled by the host in the map."""
@@ -138,12 +141,12 @@ def check_reachable(
         row = set(voters.get(partition) or before.nodes_of(partition))
         if row.intersection(cut_off) and 2 * len(row & reachable) <= len(row):
             what = "the cluster map" if partition == before.control else f"partition {partition}"
-            found = "; ".join(
+            faults = "; ".join(
                 f"{node} listens at {_written(listening[node])}, not at {_written(addresses[node])}"
                 for node in cut_off
             )
             raise InvalidRequest(
-                f"the new addresses would cut off the majority of {what}: {found}. Nothing was changed. If"
+                f"the new addresses would cut off the majority of {what}: {faults}. Nothing was changed. If"
                 " the file is out of date, correct it. To move these nodes, first restart them with the new"
                 " file, then apply it",
                 reason="cuts_off_majority",

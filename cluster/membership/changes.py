@@ -184,7 +184,9 @@ def settle(now: ClusterMap) -> ClusterMap:
 def with_replica_ids(founding: ClusterMap, replica_ids: Mapping[str, str]) -> ClusterMap:
     """The founding map with the replica ids of the founders, who have met. Every change must start from
     this map, because a removed member is identified by its data directory."""
-    members = tuple(changed(one, replica_id=replica_ids.get(one.id, "")) for one in founding.members)
+    members = tuple(
+        changed(member, replica_id=replica_ids.get(member.id, "")) for member in founding.members
+    )
     return changed(founding, members=members)
 
 

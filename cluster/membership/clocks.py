@@ -44,26 +44,26 @@ class ClusterClock:
         self._median: int | None = None
         """The last median of several clocks, minus our monotonic clock."""
 
-    def heard(self, peer: str, told_us: int, now: int) -> None:
+    def heard(self, peer: str, peer_wall_us: int, now: int) -> None:
         """Record the time in a peer's heartbeat."""
-        self._peers[peer] = _ClockReport(told_us - now, now)
+        self._peers[peer] = _ClockReport(peer_wall_us - now, now)
 
     def _bases(self, wall_us: int, now: int) -> list[int]:
         """This node's clock and the recently reported ones, ascending."""
-        fresh = [told.base_us for told in self._peers.values() if now - told.heard_us <= FRESH_US]
+        fresh = [reading.base_us for reading in self._peers.values() if now - reading.heard_us <= FRESH_US]
         return sorted([wall_us - now, *fresh])
 
     def difference(self, wall_us: int, now: int) -> int:
         """How far this node's clock is ahead of the median of the recent reports and itself."""
-        own, bases, previous = wall_us - now, self._bases(wall_us, now), self._median
+        own_base, bases, previous = wall_us - now, self._bases(wall_us, now), self._median
         if len(bases) == 1:
-            return 0 if previous is None else min(0, own - previous)
+            return 0 if previous is None else min(0, own_base - previous)
         earlier, median = bases[(len(bases) - 1) // 2], bases[len(bases) // 2]
         is_disputed = median - earlier > DIFFERENCE_MAX_US
         if is_disputed and previous is not None and previous - earlier < median - previous:
             median = earlier
         self._median = median
-        return own - median
+        return own_base - median
 
     def earliest(self, wall_us: int, now: int) -> int:
         """A time that has passed even if one clock is wrong; 0 if no peer's clock is known."""
@@ -74,9 +74,9 @@ class ClusterClock:
         """How far each recently heard peer's clock is ahead of that median."""
         median = wall_us - now - self.difference(wall_us, now)
         return {
-            peer: told.base_us - median
-            for peer, told in self._peers.items()
-            if now - told.heard_us <= FRESH_US
+            peer: reading.base_us - median
+            for peer, reading in self._peers.items()
+            if now - reading.heard_us <= FRESH_US
         }
 
     def time(self, wall_us: int, now: int) -> int:

@@ -25,7 +25,7 @@ def founding_id(first: ClusterMap) -> str:
     therefore compute the id from the first event of `$cluster`.
     """
     assert first.version <= 1, "later versions do not tell founders from other members"
-    founders = {one.replica_id for one in first.members if one.state is not MemberState.JOINING}
+    founders = {member.replica_id for member in first.members if member.state is not MemberState.JOINING}
     return _digest([first.cluster_id, sorted(founders.union(first.removed))])
 
 
@@ -34,10 +34,10 @@ def founding_terms(founding: ClusterMap, restored: str) -> dict[str, str]:
 
     Addresses are left out: they decide no placement, and nodes may reach each other by different ones."""
     return {
-        "nodes": ", ".join(one.id for one in founding.members),
+        "nodes": ", ".join(member.id for member in founding.members),
         "partitions": str(founding.partitions),
         "replication_factor": str(founding.replication_factor),
-        "zones": ", ".join(f"{one.id}={one.zone}" for one in founding.members if one.zone),
+        "zones": ", ".join(f"{member.id}={member.zone}" for member in founding.members if member.zone),
         "restored": restored,
     }
 
@@ -60,14 +60,14 @@ def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[
     if theirs.get("restored", "") == ours["restored"]:
         return ""
     if not theirs:
-        found = f"{node} was restored, and {peer} runs an older version or was told to join"
+        cause = f"{node} was restored, and {peer} runs an older version or was told to join"
     elif ours["restored"] and theirs.get("restored"):
-        found = f"{node} and {peer} were restored from different checkpoints or into different files"
+        cause = f"{node} and {peer} were restored from different checkpoints or into different files"
     else:
         restored, empty = (node, peer) if ours["restored"] else (peer, node)
-        found = f"{restored} was restored from checkpoints, and {empty} was not"
+        cause = f"{restored} was restored from checkpoints, and {empty} was not"
     return (
-        f"{found}, so their logs would differ. Stop all founders, remove their new data directories, and "
+        f"{cause}, so their logs would differ. Stop all founders, remove their new data directories, and "
         "run `allsource restore` for each node with the same checkpoints (one of every old node) and the "
         "same file"
     )

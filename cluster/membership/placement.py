@@ -67,12 +67,12 @@ def _even_round(members: Sequence[str], round_: list[list[str]]) -> None:
     """
     load = {member: sum(member in group for group in round_) for member in members}
     while (
-        load[most := max(members, key=load.__getitem__)]
+        load[busiest := max(members, key=load.__getitem__)]
         > load[least := min(members, key=load.__getitem__)] + 1
     ):
-        group = next(group for group in round_ if most in group[1:] and least not in group)
-        group[group.index(most)] = least
-        load[most] -= 1
+        group = next(group for group in round_ if busiest in group[1:] and least not in group)
+        group[group.index(busiest)] = least
+        load[busiest] -= 1
         load[least] += 1
 
 

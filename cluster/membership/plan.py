@@ -89,17 +89,17 @@ def has_same_placement(one: ClusterMap, other: ClusterMap) -> bool:
     return all(set(one.nodes_of(p)) == set(other.nodes_of(p)) for p in range(one.partitions))
 
 
-def _settings(one: ClusterMap) -> dict[str, object]:
+def _settings(cluster: ClusterMap) -> dict[str, object]:
     """What an operator chooses: each staying member's address and zone, and the replication factor."""
-    staying = _staying(one)
+    staying = _staying(cluster)
     chosen = {
-        member.id: (Endpoint.of(member), member.zone) for member in one.members if member.id in staying
+        member.id: (Endpoint.of(member), member.zone) for member in cluster.members if member.id in staying
     }
-    return {**chosen, "replication factor": one.replication_factor}  # no id contains a space
+    return {**chosen, "replication factor": cluster.replication_factor}  # no id contains a space
 
 
-def _staying(one: ClusterMap) -> set[str]:
-    return {member.id for member in one.members if member.state is not MemberState.LEAVING}
+def _staying(cluster: ClusterMap) -> set[str]:
+    return {member.id for member in cluster.members if member.state is not MemberState.LEAVING}
 
 
 def _moves(before: ClusterMap, after: ClusterMap, partition: int) -> list[Move]:
@@ -110,17 +110,17 @@ def _moves(before: ClusterMap, after: ClusterMap, partition: int) -> list[Move]:
     return [Move(partition, node, node if node in dropped else next(others, ""), leads) for node in begun]
 
 
-def _only_in(one: ClusterMap, other: ClusterMap, partition: int) -> list[str]:
-    """The nodes whose replica of the partition is in `one` and not in `other`."""
-    return [node_of(copy) for copy in one.replicas[partition] if copy not in other.replicas[partition]]
+def _only_in(cluster: ClusterMap, other: ClusterMap, partition: int) -> list[str]:
+    """The nodes whose replica of the partition is in `cluster` and not in `other`."""
+    return [node_of(copy) for copy in cluster.replicas[partition] if copy not in other.replicas[partition]]
 
 
-def _kept(one: ClusterMap) -> Counter[str]:
-    return Counter(node for partition in range(one.partitions) for node in one.nodes_of(partition))
+def _kept(cluster: ClusterMap) -> Counter[str]:
+    return Counter(node for partition in range(cluster.partitions) for node in cluster.nodes_of(partition))
 
 
-def _preferred(one: ClusterMap) -> Counter[str]:
-    return Counter(one.nodes_of(partition)[0] for partition in range(one.partitions))
+def _preferred(cluster: ClusterMap) -> Counter[str]:
+    return Counter(cluster.nodes_of(partition)[0] for partition in range(cluster.partitions))
 
 
 def _both(nodes: list[str], before: Counter[str], after: Counter[str]) -> dict[str, tuple[int, int]]:

@@ -24,8 +24,8 @@ _RANDOM_OFFSETS = 1 << 20
 
 def highest_copy(logs: Iterable[PartitionState]) -> int:
     """The highest replica number in any configuration of these logs."""
-    configurations = (one.configuration for log in logs for one in log.configurations)
-    return max((copy_of(name) for one in configurations for name in one.members()), default=0)
+    configurations = (item.configuration for log in logs for item in log.configurations)
+    return max((copy_of(name) for item in configurations for name in item.members()), default=0)
 
 
 def offset_above(number: int) -> int:

@@ -130,7 +130,7 @@ class LeaderHints:
         """This node lost contact with another: discard the hints from it and about it."""
         self._hints.pop(node_id, None)
         for hints in self._hints.values():
-            for partition in [p for p, one in hints.items() if one.leader == node_id]:
+            for partition in [p for p, hint in hints.items() if hint.leader == node_id]:
                 del hints[partition]
 
     def doubt(self, peer: str, partition: int) -> None:

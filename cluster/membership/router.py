@@ -152,13 +152,13 @@ class RequestRouter:
         if self._hosts(partition):
             return HERE
         registry = self.registry
-        healthy = [one for one in registry.healthy_replicas_of(partition) if one != self.self_id]
+        healthy = [node for node in registry.healthy_replicas_of(partition) if node != self.self_id]
         leader = registry.leader_of(partition)
         if leader is not None and leader != self.self_id and leader not in registry.replicas_of(partition):
             healthy = [leader] if registry.is_healthy(leader) else healthy
         if not healthy:
             return Unroutable(self._no_majority(partition))
-        reached = [one for one in healthy if self.registry.is_reached(one)]
+        reached = [node for node in healthy if self.registry.is_reached(node)]
         if not reached:
             return Unroutable(_not_reached(partition, healthy[0]))
         turn = self._spread[partition] = self._spread.get(partition, 0) + 1
@@ -189,7 +189,7 @@ class RequestRouter:
         is_alive = leader is not None and leader != self.self_id and registry.is_healthy(leader)
         if leader is not None and is_alive and registry.is_reached(leader):
             return self._forward_to(leader)
-        followed = [one for one in registry.leader_hints.of(partition) if self._counts(one)]
+        followed = [hint for hint in registry.leader_hints.of(partition) if self._counts(hint)]
         bridge = self._bridge(followed)
         if bridge is not None:
             return bridge
@@ -256,16 +256,16 @@ class RequestRouter:
         assert node is not None, "replicas are members"
         return node
 
-    def _counts(self, said: LeaderHint) -> bool:
-        return said.leader != self.self_id and self.registry.is_healthy(said.peer)
+    def _counts(self, hint: LeaderHint) -> bool:
+        return hint.leader != self.self_id and self.registry.is_healthy(hint.peer)
 
     def _bridge(self, followed: list[LeaderHint]) -> Forward | None:
         """A relay through a reachable peer that follows the newest leader, if there is one."""
-        reached = [one for one in followed if self.registry.is_reached(one.peer)]
+        reached = [hint for hint in followed if self.registry.is_reached(hint.peer)]
         if not reached:
             return None
-        newest = max(one.term for one in reached)
-        return Forward(min(one.peer for one in reached if one.term == newest), passes_on=True)
+        newest = max(hint.term for hint in reached)
+        return Forward(min(hint.peer for hint in reached if hint.term == newest), passes_on=True)
 
     def _forward_to(self, node_id: str) -> Forward:
         decision = self._forward.get(node_id)

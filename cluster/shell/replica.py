@@ -273,7 +273,7 @@ class Replica:
             if partition in applied:
                 applied[partition] = commit
             else:  # quarantined meanwhile
-                committed = [one for one in committed if one[0] in applied]
+                committed = [pair for pair in committed if pair[0] in applied]
         for partition, _ in ready.damaged:
             applied.pop(partition, None)
         for partition in ready.released:
@@ -334,7 +334,7 @@ class Replica:
 def _leave_out(ready: Ready, partition: int) -> None:
     """Remove from `ready` what depends on a write of this partition, which was not made."""
     ready.writes = [write for write in ready.writes if write.partition != partition]
-    ready.committed = [one for one in ready.committed if one[0] != partition]
+    ready.committed = [pair for pair in ready.committed if pair[0] != partition]
     ready.reads = [
         ReadResult(read.context, read.partition, read.index, read.ok and read.partition != partition)
         for read in ready.reads

@@ -172,14 +172,14 @@ class Bootstrap:
         self.addresses.update(_addresses_in(self.map))
         self._peers = tuple(name for name in self.addresses if name != self._node_id)
         self._known = {
-            peer: _unpack_start(found)
+            peer: _unpack_start(stored)
             for peer in self._peers
-            if (found := self._meta.get_meta(_PEER + peer))
+            if (stored := self._meta.get_meta(_PEER + peer))
         }
         self._doubts = {
-            peer: found.decode()
+            peer: stored.decode()
             for peer in self._peers
-            if (found := self._meta.get_meta(_DOUBT + peer))  # empty if it was resolved
+            if (stored := self._meta.get_meta(_DOUBT + peer))  # empty if it was resolved
         }
 
     # -- this node
@@ -211,10 +211,10 @@ class Bootstrap:
         """The terms on which this node founded the cluster, or would; empty if it is not a founder."""
         return self._terms if self._is_founder or self.may_found else {}
 
-    def learn_founding_id(self, found: str) -> None:
+    def learn_founding_id(self, cluster_founding_id: str) -> None:
         """Record the founding id of this node's cluster."""
-        self._meta.put_meta({FOUNDING_ID: found.encode()})
-        self.founding_id = found
+        self._meta.put_meta({FOUNDING_ID: cluster_founding_id.encode()})
+        self.founding_id = cluster_founding_id
 
     def record_conflict(self, other: str, reason: str) -> None:
         """The cluster with the founding id `other` has a member with this node's name. That lasts until
@@ -362,8 +362,8 @@ class Bootstrap:
     def _with_replica_ids(self) -> ClusterMap:
         """The founding map with the founders' replica ids. They are needed from the start, because the very
         first change may remove a data directory."""
-        met = {peer: start.replica_id for peer, start in self._known.items()}
-        return with_replica_ids(self.map, {self._node_id: self._replica_id, **met})
+        peers = {peer: start.replica_id for peer, start in self._known.items()}
+        return with_replica_ids(self.map, {self._node_id: self._replica_id, **peers})
 
 
 def _addresses_in(cluster: ClusterMap) -> dict[str, tuple[str, int]]:

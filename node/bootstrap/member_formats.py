@@ -46,7 +46,7 @@ class MemberFormats:
         """Why this node must not write a record of log format 3 now, or None if it may."""
         if self._store.has_deletions:
             return None
-        members = [one.id for one in self._bootstrap.map.members if not is_awaited(one)]
+        members = [member.id for member in self._bootstrap.map.members if not is_awaited(member)]
         outdated = [node for node in members if (self.format_of(node) or FORMAT) < FORMAT_WITH_DELETIONS]
         if not outdated:
             return None
@@ -60,16 +60,16 @@ class MemberFormats:
     def format_of(self, node: str) -> int | None:
         """The newest log format that a member read at its last known start, or None if that is unknown."""
         report = self._known.get(self._replica_of(node))
-        met = self._bootstrap.remembered().get(node)
-        if report is None or (met is not None and met.incarnation > report.incarnation):
+        last_start = self._bootstrap.remembered().get(node)
+        if report is None or (last_start is not None and last_start.incarnation > report.incarnation):
             return None  # this node ran 0.2 when it met that start
         return report.log_format
 
     def _replica_of(self, node: str) -> str:
         if node == self._me.node_id:
             return self._me.replica_id
-        if (met := self._bootstrap.remembered().get(node)) is not None:
-            return met.replica_id
+        if (last_start := self._bootstrap.remembered().get(node)) is not None:
+            return last_start.replica_id
         member = self._bootstrap.map.member(node)
         return "" if member is None else member.replica_id
 
@@ -87,10 +87,10 @@ class MemberFormats:
 
     def learn(self, start: Start, reports: Reports) -> None:
         """See `FormatCheck.learn`."""
-        told = {**reports, start.replica_id: _own_report(start, reports)}
+        reported = {**reports, start.replica_id: _own_report(start, reports)}
         newer = {
             replica: report
-            for replica, report in told.items()
+            for replica, report in reported.items()
             if replica not in self._known or report.incarnation > self._known[replica].incarnation
         }
         if not newer:

@@ -91,20 +91,22 @@ class Origins:
         member = bootstrap.map.member(dialled)
         if member is None:
             return origin
-        met = bootstrap.remembered().get(dialled)
-        origin = origin._replace(expects=met.replica_id if met is not None else member.replica_id)
+        last_start = bootstrap.remembered().get(dialled)
+        origin = origin._replace(
+            expects=last_start.replica_id if last_start is not None else member.replica_id
+        )
         if bootstrap.join_state is JoinState.FORMING:
             return origin
-        others = [one for one in bootstrap.map.members if one is not member]
+        others = [peer for peer in bootstrap.map.members if peer is not member]
         joined = self._joined()
-        connected = sum(one == self._me.node_id or self._is_connected(one) for one in joined)
+        connected = sum(peer == self._me.node_id or self._is_connected(peer) for peer in joined)
         return origin._replace(
-            members=tuple(written_address(one.host, one.http_port) for one in others),
+            members=tuple(written_address(peer.host, peer.http_port) for peer in others),
             quorum=connected if 2 * connected > len(joined) else 0,
         )
 
     def _joined(self) -> list[str]:
-        return [one.id for one in self._bootstrap.map.members if not is_awaited(one)]
+        return [peer.id for peer in self._bootstrap.map.members if not is_awaited(peer)]
 
     def welcome_client(self) -> str:
         """See `OriginCheck.welcome_client`. A wiped node would show a client a cluster of its own."""
@@ -246,25 +248,25 @@ class Origins:
             self._has_uninformed_clients = False
             self._disconnect(False)
 
-    def _learn(self, found: str) -> None:
-        if found and not self._bootstrap.founding_id:
+    def _learn(self, learned_id: str) -> None:
+        if learned_id and not self._bootstrap.founding_id:
             # If the disk is full, the next handshake or `poll` tries again.
             with ending_on_failure(self._log), suppress(DiskFull):
-                self._bootstrap.learn_founding_id(found)
+                self._bootstrap.learn_founding_id(learned_id)
 
 
 def _advice(node_id: str, who: str, theirs: str, *, has_founded: bool) -> str:
-    found = f"{who} belongs to an existing cluster that had another data directory for {node_id}"
+    problem = f"{who} belongs to an existing cluster that had another data directory for {node_id}"
     replace = f"`allsource cluster replace {node_id}` with a file that names the other members"
     if has_founded:
         return (
-            f"{found}, and this directory belongs to a second cluster. If the existing cluster is the "
+            f"{problem}, and this directory belongs to a second cluster. If the existing cluster is the "
             f"right one, move this directory away (it keeps what was appended here), run {replace}, and "
             f"start this node again. If that cluster is obsolete, stop its nodes and start this one with "
             f"`--ignore-cluster {theirs}`"
         )
     join = " Then start this node with `--join HOST:PORT`." if theirs == _UNKNOWN else ""
     return (
-        f"{found}: this node was wiped. Put its directory back, or run {replace}.{join} To found a new "
+        f"{problem}: this node was wiped. Put its directory back, or run {replace}.{join} To found a new "
         "cluster instead, stop all nodes of the existing one and empty this directory"
     )

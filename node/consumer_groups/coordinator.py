@@ -71,13 +71,13 @@ def assign_partitions(
     # The members that hold the most get the larger shares, which saves a move each.
     by_size = sorted(held, key=lambda member: -len(held[member]))
     shares = {member: low + (place < larger_shares) for place, member in enumerate(by_size)}
-    dealt = {partition: member for member, has in held.items() for partition in has[: shares[member]]}
-    rest = [partition for partition in range(partitions) if partition not in dealt]
+    assigned = {partition: member for member, has in held.items() for partition in has[: shares[member]]}
+    unassigned = [partition for partition in range(partitions) if partition not in assigned]
     for member in held:
         free = shares[member] - len(held[member][: shares[member]])
-        dealt |= dict.fromkeys(rest[:free], member)
-        del rest[:free]
-    return dealt
+        assigned |= dict.fromkeys(unassigned[:free], member)
+        del unassigned[:free]
+    return assigned
 
 
 class GroupCoordinator:
@@ -123,12 +123,12 @@ class GroupCoordinator:
         for partition in [p for p, holder in self._holders.items() if holder == name]:
             if partition not in holds and partition not in member.assigned:
                 del self._holders[partition]
-        staying = [] if is_paused else [name for name, one in self._members.items() if not one.leaves]
-        dealt = assign_partitions(staying, self._holders, self._partitions)
+        staying = [] if is_paused else [name for name, peer in self._members.items() if not peer.leaves]
+        assigned = assign_partitions(staying, self._holders, self._partitions)
         is_settled = now >= self._settled_at
         share = [
             partition
-            for partition, whose in sorted(dealt.items())
+            for partition, whose in sorted(assigned.items())
             if whose == name
             and (self._holders.get(partition) == name or (is_settled and partition not in self._holders))
         ]
@@ -149,7 +149,7 @@ class GroupCoordinator:
         """Whether all members have timed out."""
         return all(_is_silent(member, now) for member in self._members.values())
 
-    def figures(self, now: int) -> GroupMetrics:
+    def metrics(self, now: int) -> GroupMetrics:
         """The number of live members, and their total lag."""
         living = [member for member in self._members.values() if not _is_silent(member, now)]
         return GroupMetrics(len(living), sum(member.behind for member in living))

@@ -81,12 +81,12 @@ class GroupHost:
         )
         return MemberShare(beat.group, is_paused, version, share.partitions, share.holders)
 
-    def figures(self) -> dict[str, GroupMetrics]:
+    def metrics(self) -> dict[str, GroupMetrics]:
         """The metrics of the groups coordinated here that have members."""
         now = self._now_us()
         self._forget_silent(now)
-        found = {name: hosted.group.figures(now) for name, hosted in self._groups.items()}
-        return {name: figures for name, figures in found.items() if figures.members}
+        by_group = {name: hosted.group.metrics(now) for name, hosted in self._groups.items()}
+        return {name: metrics for name, metrics in by_group.items() if metrics.members}
 
     def _newest(self, name: str, partition: int, bound: int) -> tuple[int, str]:
         """The version and type of the newest event in the group's stream. 0 if it never had a member."""

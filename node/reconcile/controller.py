@@ -83,7 +83,7 @@ class Controller:
 
     def __init__(
         self,
-        ask: SubmitOwn,
+        submit: SubmitOwn,
         reconciler: Reconciler,
         groups: MultiRaft,
         living: Callable[[], Collection[str]],
@@ -100,7 +100,7 @@ class Controller:
         returns where a member listens."""
         self._locate = locate
         self._highest_copy = highest_copy
-        self._ask = ask
+        self._submit = submit
         self._reconciler = reconciler
         self._began_with = reconciler.map
         self._groups = groups
@@ -110,7 +110,9 @@ class Controller:
         self._log = log
         self._step: asyncio.Task[None] | None = None
         self._polled_at = loop.time()
-        self.eraser = Eraser(node_id, reconciler, groups, living, ask, self.change, read_bytes_per_s, log)
+        self.eraser = Eraser(
+            node_id, reconciler, groups, living, submit, self.change, read_bytes_per_s, log
+        )
 
     @property
     def map(self) -> ClusterMap:
@@ -156,7 +158,9 @@ class Controller:
     def _check_addresses(self, before: ClusterMap, after: ClusterMap) -> None:
         """Raise `InvalidRequest` if the addresses in `after` would cut off a majority."""
         living = self.living()
-        listening = {one.id: self._locate(one).address for one in before.members if one.id in living}
+        listening = {
+            member.id: self._locate(member).address for member in before.members if member.id in living
+        }
         check_reachable(before, after, listening, self._groups.voting_nodes())
 
     async def do_without(self, node: str) -> None:
@@ -168,7 +172,9 @@ class Controller:
             return  # nothing depends on it, or the change itself reports the error
         partitions = range(self.map.partitions)
         try:  # each linearizable read needs a quorum
-            await asyncio.gather(*[asked(self._ask, ReadMark(p, _ANY_MARK), MarkState) for p in partitions])
+            await asyncio.gather(
+                *[asked(self._submit, ReadMark(p, _ANY_MARK), MarkState) for p in partitions]
+            )
         except AllsourceError as error:
             raise InvalidRequest(
                 f"{node} is still needed: {error.message}. Start it with its data, and keep it running"
@@ -177,7 +183,7 @@ class Controller:
 
     async def _newest(self) -> ClusterMap:
         try:
-            page = await asked(self._ask, NEWEST, StreamPage)
+            page = await asked(self._submit, NEWEST, StreamPage)
         except NotFound:  # the map is still the founding one, which every founder has
             return self._reconciler.map
         newest = map_in(page)
@@ -188,7 +194,7 @@ class Controller:
         assert changed.version == expected + 1, "a change makes the next version"
         event = NewEvent(MAP_TYPE, changed.encode())
         part = AppendPart(CONTROL_STREAM, expected, pack_events([event], compress=False))
-        await asked(self._ask, AppendRequest((part,)), AppendResult)
+        await asked(self._submit, AppendRequest((part,)), AppendResult)
 
     # -- automatic steps
 
@@ -255,7 +261,7 @@ class Eraser:
         reconciler: Reconciler,
         peers: MultiRaft,
         living: Callable[[], Collection[str]],
-        ask: SubmitOwn,
+        submit: SubmitOwn,
         change: Callable[[Callable[[ClusterMap], ClusterMap]], Awaitable[ClusterMap]],
         bytes_per_s: int,
         log: FilteringBoundLogger,
@@ -265,7 +271,7 @@ class Eraser:
         self._reconciler = reconciler
         self._peers = peers
         self._living = living
-        self._ask = ask
+        self._submit = submit
         self._change = change
         self._bytes_per_s = bytes_per_s
         self._log = log
@@ -350,10 +356,10 @@ class Eraser:
             page: PartitionPage | StreamPage
             try:
                 if isinstance(read, ReadPartition):
-                    page = await asked(self._ask, read_from(read, number), PartitionPage)
+                    page = await asked(self._submit, read_from(read, number), PartitionPage)
                     newest = page.last_position
                 else:
-                    page = await asked(self._ask, read_from(read, number), StreamPage)
+                    page = await asked(self._submit, read_from(read, number), StreamPage)
                     newest = page.current_version
             except Overloaded:
                 await asyncio.sleep(OVERLOADED_PAUSE_S)

@@ -60,7 +60,7 @@ class Joining:
         self._secret = secret
         self._body = msgspec.json.encode(dict(about))
         self._log = log
-        self._taken_in = on_admitted
+        self._on_admitted = on_admitted
         self._certificates = certificates
         self._scheme = "http" if certificates is None else "https"
         self._task: asyncio.Task[None] | None = None
@@ -80,9 +80,9 @@ class Joining:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         async with aiohttp.ClientSession(connector=connector(self._trust), timeout=timeout) as session:
             while True:
-                found = await first_result(self._addresses, partial(self._ask_one, session), NEXT_S)
-                if found is not None:
-                    self._taken_in(found)
+                admitted = await first_result(self._addresses, partial(self._ask_one, session), NEXT_S)
+                if admitted is not None:
+                    self._on_admitted(admitted)
                     return
                 await asyncio.sleep(PAUSE_S)
 
@@ -133,7 +133,7 @@ async def _read_body(content: aiohttp.StreamReader) -> bytes:
 def _message_in(body: bytes) -> str:
     """The message in an error response, or an empty string."""
     try:
-        found = msgspec.json.decode(body)
+        document = msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return ""
-    return str(found.get("message", "")) if isinstance(found, dict) else ""
+    return str(document.get("message", "")) if isinstance(document, dict) else ""

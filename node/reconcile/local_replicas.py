@@ -75,8 +75,8 @@ class DamagedPartitions:
         self._partitions = partitions
         self.found: dict[int, str] = {}
         for partition in partitions:
-            if found := recorded_damage(store, partition):
-                self.found[partition] = found
+            if reason := recorded_damage(store, partition):
+                self.found[partition] = reason
 
     def states(self) -> dict[int, PartitionState]:
         """Load the consensus state of the intact partitions, and quarantine any that fail to load."""

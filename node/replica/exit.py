@@ -38,11 +38,11 @@ NOT_AGAIN = (EXIT_SYNC_FAILED, EXIT_LEFT)
 """Statuses after which a supervisor must not restart the node, because an operator has to act first."""
 
 
-def end_process(status: int, say: Callable[[], object]) -> None:
-    """Call `say`, and exit with `status` even if it raises. Does not return, except in tests."""
+def end_process(status: int, report: Callable[[], object]) -> None:
+    """Call `report`, and exit with `status` even if it raises. Does not return, except in tests."""
     try:
         with suppress(Exception):
-            say()
+            report()
     finally:
         os._exit(status)
 
@@ -50,9 +50,9 @@ def end_process(status: int, say: Callable[[], object]) -> None:
 def is_temporary(error: BaseException) -> bool:
     """Whether a storage error has a cause that passes, so that a supervisor should restart the node."""
     return any(
-        type(one) in (Unavailable, Overloaded)
-        or (isinstance(one, StorageFault) and bool(one.details.get("temporary")))
-        for one in (error, error.__cause__)
+        type(cause) in (Unavailable, Overloaded)
+        or (isinstance(cause, StorageFault) and bool(cause.details.get("temporary")))
+        for cause in (error, error.__cause__)
     )
 
 
@@ -119,7 +119,7 @@ def _exit_if_resource_failed(log: FilteringBoundLogger, error: BaseException) ->
                 reason=str(error),
             ),
         )
-    elif any(isinstance(one, DirectoryInUse | ForeignDirectory) for one in (error, error.__cause__)):
+    elif any(isinstance(cause, DirectoryInUse | ForeignDirectory) for cause in (error, error.__cause__)):
         end_process(
             EXIT_STORAGE,
             lambda: log.critical("this node's PostgreSQL schema has changed; exiting", reason=str(error)),

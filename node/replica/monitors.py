@@ -64,8 +64,8 @@ class PeerWatch:
             return  # the initial state is not worth a log line
         if before is not None and state != UP:
             self._instruments.suspected(state)
-        say = self._log.info if state == UP else self._log.warning
-        say("peer is " + state, peer=peer)
+        write = self._log.info if state == UP else self._log.warning
+        write("peer is " + state, peer=peer)
 
 
 class DiskWatch:
@@ -161,19 +161,19 @@ class ClockWatch:
         self._step_us = 0
         self._stepped_at = 0
         self._backoffs = {name: LogBackoff(clock) for name in ClockMetrics._fields}
-        self.figures = ClockMetrics()
+        self.metrics = ClockMetrics()
 
     def poll(self) -> None:
-        """Update `figures`, and log what is wrong."""
+        """Update `metrics`, and log what is wrong."""
         wall_us, now = self._wall_us(), self._clock()
         self._follow_step(wall_us - now - self._base_us, now)
         ahead_us = self._newest_timestamp_us() - self._cluster_clock.time(wall_us, now)
-        self.figures = ClockMetrics(
+        self.metrics = ClockMetrics(
             self._cluster_clock.difference(wall_us, now) / 1e6, self._step_us / 1e6, max(0, ahead_us) / 1e6
         )
         for name, sentence in self._own_warnings().items():
             if self._backoffs[name].holds():
-                self._log.warning(sentence, ahead_s=round(getattr(self.figures, name), 1))
+                self._log.warning(sentence, ahead_s=round(getattr(self.metrics, name), 1))
 
     def warnings(self) -> list[str]:
         """One sentence for each problem, including the clocks of peers."""
@@ -193,22 +193,22 @@ class ClockWatch:
 
     def _own_warnings(self) -> dict[str, str]:
         """By the name of the figure that is too large."""
-        offset_s, step_s, timestamps_ahead_s = self.figures
-        tolerance_s, found = DIFFERENCE_MAX_US / 1e6, {}
+        offset_s, step_s, timestamps_ahead_s = self.metrics
+        tolerance_s, warnings = DIFFERENCE_MAX_US / 1e6, {}
         if abs(offset_s) > tolerance_s:
-            found["offset_s"] = _differs(self._node_id, offset_s)
+            warnings["offset_s"] = _differs(self._node_id, offset_s)
         if step_s:
-            found["step_s"] = (
+            warnings["step_s"] = (
                 f"the clock of node {self._node_id} has stepped {'forward' if step_s > 0 else 'back'} by "
                 f"{_span(step_s)}. If it is wrong now, correct it: timestamps never decrease in a partition"
             )
         if timestamps_ahead_s > 2 * tolerance_s:  # the leader's clock and this one may each be off
-            found["timestamps_ahead_s"] = (
+            warnings["timestamps_ahead_s"] = (
                 f"the newest timestamp on node {self._node_id} is {_span(timestamps_ahead_s)} ahead of the "
                 "clock, so a clock is or was wrong. New events of that partition get this timestamp until "
                 "the clock reaches it"
             )
-        return found
+        return warnings
 
 
 def _differs(node_id: str, ahead_s: float) -> str:
@@ -219,7 +219,7 @@ def _differs(node_id: str, ahead_s: float) -> str:
 
 
 def _span(seconds: float) -> str:
-    unit, size = next((one for one in _UNITS if abs(seconds) >= 2 * one[1]), ("seconds", 1))
+    unit, size = next((pair for pair in _UNITS if abs(seconds) >= 2 * pair[1]), ("seconds", 1))
     return f"{abs(seconds) / size:.0f} {unit}"
 
 

@@ -144,7 +144,8 @@ class CutGuard:
         """The highest index on which a rewrite may rest now."""
         since = self._steady_us() - (REQUESTED_LIMIT_US if is_requested else LIMIT_US)
         return min(
-            (one.commits[partition] for one in self._limits if one.renewed_us > since), default=INDEX_MAX
+            (limit.commits[partition] for limit in self._limits if limit.renewed_us > since),
+            default=INDEX_MAX,
         )
 
     @contextmanager
@@ -290,7 +291,7 @@ class Scavenger:
 
         return any(has_newer_record(p) for p in self._partitions if p not in copy.absent)
 
-    def figures(self) -> dict[str, int]:
+    def metrics(self) -> dict[str, int]:
         """The values for `/metrics`."""
         return {
             "scavenge_pending_deletions": sum(self._pending.values()),
@@ -352,8 +353,8 @@ class Scavenger:
     async def _serve(self) -> list[str]:
         """Carry out a request. Returns what prevents its completion."""
         self._state = "waiting"
-        found = await asyncio.gather(*map(self._newest_record, self._partitions))
-        self._newest = newest = dict(enumerate(found))
+        records = await asyncio.gather(*map(self._newest_record, self._partitions))
+        self._newest = newest = dict(enumerate(records))
         began_us, seen, moved_at = self._wall_us(), None, self._loop.time()
         commits = self._commits()
         while True:

@@ -102,7 +102,7 @@ class Scrub:
             self._timer.cancel()
             self._timer = None
 
-    def figures(self) -> dict[str, int]:
+    def metrics(self) -> dict[str, int]:
         """The scrub's values for `/metrics`."""
         return {"scrub_bytes": self.bytes, "scrub_last_pass_timestamp_seconds": self.passed_s}
 
@@ -149,14 +149,14 @@ class Scrub:
             self._began_s = int(self._now_s())
         if not self._in_indexes and self._hosts(self._partition):
             try:
-                found = self._storage.check(self._partition, self._next, STEP_BYTES)
+                checked = self._storage.check(self._partition, self._next, STEP_BYTES)
             except Corrupt as fault:
                 self._report(self._partition, fault)
                 return AGAIN_S
-            if found.entries:
-                self._next += found.entries
-                self.bytes += found.size
-                return found.size / self._bytes_per_s
+            if checked.entries:
+                self._next += checked.entries
+                self.bytes += checked.size
+                return checked.size / self._bytes_per_s
         size = self._read_indexes()
         self.bytes += size
         if not self._in_indexes:

@@ -150,7 +150,7 @@ class GroupProgress:
     ) -> bool:
         """Whether a group that follows the stream was created, reset or claimed anew since `read` returned
         `planned`. Uncommitted entries count, because they precede any truncation that is submitted now."""
-        generations = {one.group: one.generation for one in planned}
+        generations = {position.group: position.generation for position in planned}
         return any(
             now.generation != generations.get(now.group) and is_in_scope(stream, now.scope)
             for now in (self._position(partition, name, NUMBER_MAX) for name in groups)
@@ -183,15 +183,15 @@ class _Parked:
         """Apply the new links up to the committed log index `bound`. It may be abandoned at any step."""
         head = self._store.head(self._partition, self._links)
         version = head.version if head is not None and not self._read else 0
-        while version and (found := self._part(version)):  # only the links from the last `DELETED` count
-            entry, placed = found
+        while version and (located := self._part(version)):  # only the links from the last `DELETED` count
+            entry, placed = located
             version = placed.part.first_version - 1
             if entry.index <= bound and DELETED in placed.part.types:
                 self._read = version
                 break
             yield
-        while head and self._read < head.version and (found := self._part(self._read + 1)):
-            entry, placed = found
+        while head and self._read < head.version and (located := self._part(self._read + 1)):
+            entry, placed = located
             if entry.index > bound:
                 break
             for link in entry.events_of(placed):
@@ -234,7 +234,7 @@ class Retention:
     def __init__(
         self,
         storage: Storage,
-        replicas: Replica,
+        replica: Replica,
         hosted: Mapping[int, object],
         submit: SubmitOwn,
         *,
@@ -248,7 +248,7 @@ class Retention:
         not allowed now. Rounds use `earliest_us`, a time that has certainly passed, or 0. A preview uses
         `timestamp_us`, the time of a new event, so that a slow clock hides nothing."""
         self._storage = storage
-        self._replicas = replicas
+        self._replica = replica
         self._hosted = hosted
         self._submit = submit
         self.refusal = refusal
@@ -311,20 +311,24 @@ class Retention:
         run = _Round(Planner(self._storage, policies), GroupProgress(self._storage), hosted, names, {})
         effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
         async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
-            async for one in plan:
-                if one.stream.startswith(under):
-                    found = Effect(
-                        one.prefix, one.events > 0, one.events, one.held, one.held * one.is_parked
+            async for expired in plan:
+                if expired.stream.startswith(under):
+                    effect = Effect(
+                        expired.prefix,
+                        expired.events > 0,
+                        expired.events,
+                        expired.held,
+                        expired.held * expired.is_parked,
                     )
-                    sums = effects[one.partition]
-                    sums[one.prefix] = sums.get(one.prefix, Effect(one.prefix)).plus(found)
+                    sums = effects[expired.partition]
+                    sums[expired.prefix] = sums.get(expired.prefix, Effect(expired.prefix)).plus(effect)
         return {partition: list(sums.values()) for partition, sums in effects.items()}
 
     def _is_due(self, now: int) -> bool:
         partition = partition_of(POLICY_STREAM, self._storage.partition_count)
         if partition not in self._hosted:
             return now >= self._round_at
-        commit = self._replicas.commit_index(partition)
+        commit = self._replica.commit_index(partition)
         if commit != self._seen_commit:
             self._seen_commit = commit
             head = self._storage.head(partition, POLICY_STREAM)
@@ -373,15 +377,15 @@ class Retention:
             planner, progress = Planner(self._storage, policies), GroupProgress(self._storage)
         self._last = run = _Round(planner, progress, hosted, names, {})
         # Followers plan too if a group can hold events back, so that every node's status names the group.
-        partitions = [one for one in hosted if names or self._replicas.is_leader(one)]
+        partitions = [p for p in hosted if names or self._replica.is_leader(p)]
         held: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
         batch: list[Expired] = []
         async with aclosing(self._plan(run, self._earliest_us, partitions, exact=exact or is_new)) as plan:
-            async for one in plan:
-                if one.held:
-                    held[one.held_by, one.prefix][one.is_parked] += one.held
-                if one.events and self._replicas.is_leader(one.partition):
-                    batch.append(one)
+            async for expired in plan:
+                if expired.held:
+                    held[expired.held_by, expired.prefix][expired.is_parked] += expired.held
+                if expired.events and self._replica.is_leader(expired.partition):
+                    batch.append(expired)
                 if len(batch) == BATCH and not await self._truncate(run, batch, stored.version):
                     return False
         self.holds = [Hold(*key, counts.total(), counts[True]) for key, counts in sorted(held.items())]
@@ -394,18 +398,18 @@ class Retention:
         if (await read_policies(self._submit)).version != version:
             return False
 
-        async def truncate(one: Expired) -> None:
-            policy, planned = policy_for(policies, one.stream), run.groups[one.partition]
+        async def truncate(expired: Expired) -> None:
+            policy, planned = policy_for(policies, expired.stream), run.groups[expired.partition]
             assert policy is not None
             # Nothing is awaited between this check and the request, which is queued behind the log's end.
-            if not self._replicas.is_leader(one.partition) or (
+            if not self._replica.is_leader(expired.partition) or (
                 policy.wait_for_groups
-                and run.progress.may_need_more(one.partition, one.stream, planned, names)
+                and run.progress.may_need_more(expired.partition, expired.stream, planned, names)
             ):
                 return
-            command, partitions = truncation(one.stream, one.before), self._storage.partition_count
+            command, partitions = truncation(expired.stream, expired.before), self._storage.partition_count
             await asked(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
-            self.deleted_events += one.events
+            self.deleted_events += expired.events
 
         await together(map(truncate, batch))
         batch.clear()
@@ -423,8 +427,8 @@ class Retention:
             try:
                 page = await asked(self._submit, ReadPartition(partition, NUMBER_MAX, 1), PartitionPage)
                 marks = [
-                    await asked(self._submit, ReadMark(partition, mark_of_group(one)), MarkState)
-                    for one in names
+                    await asked(self._submit, ReadMark(partition, mark_of_group(name)), MarkState)
+                    for name in names
                 ]
             except Unavailable:
                 return False
@@ -432,13 +436,13 @@ class Retention:
             last, deadline = page.last_position, self._steady_us() + CATCH_UP_US
             while self._hosted.get(partition) is hosted[partition] and self._steady_us() < deadline:
                 index = self._storage.index_of_position(partition, last) if last else 0
-                if index is not None and max(index, moved) <= self._replicas.commit_index(partition):
+                if index is not None and max(index, moved) <= self._replica.commit_index(partition):
                     return True
                 await asyncio.sleep(SLICE_PAUSE_S)
             return False
 
-        found = await together(map(is_current, hosted))
-        return {partition: hosted[partition] for partition, ok in zip(hosted, found, strict=True) if ok}
+        results = await together(map(is_current, hosted))
+        return {partition: hosted[partition] for partition, ok in zip(hosted, results, strict=True) if ok}
 
     async def _plan(
         self, run: _Round, now_us: Callable[[], int], partitions: Collection[int], *, exact: bool
@@ -446,7 +450,7 @@ class Retention:
         """Run the planner in slices. Raises `Unavailable` if a replica is dropped meanwhile."""
 
         def every_step() -> Iterator[Expired | None]:
-            bounds = {partition: self._replicas.commit_index(partition) for partition in run.hosted}
+            bounds = {partition: self._replica.commit_index(partition) for partition in run.hosted}
             for partition, bound in bounds.items():
                 run.groups[partition] = yield from run.progress.read(partition, bound, run.names)
                 yield None
@@ -456,9 +460,9 @@ class Retention:
 
         steps, until = every_step(), self._steady_us() + SLICE_US
         while self._still_hosts(run.hosted):
-            for found in steps:
-                if found is not None:
-                    yield found
+            for expired in steps:
+                if expired is not None:
+                    yield expired
                     break
                 if self._steady_us() >= until:
                     break

@@ -185,7 +185,7 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
     elif versions is not None:
         if isinstance(versions, str | bytes) or not isinstance(versions, Iterable):
             raise InvalidRequest(f"versions must be a list of versions, not {shown(versions)}")
-        ranges = merged((whole_number("a version", one),) * 2 for one in versions)
+        ranges = merged((whole_number("a version", version),) * 2 for version in versions)
         if not ranges:
             raise InvalidRequest("versions is empty; omit it to erase all events of the stream")
     if len(ranges) > RANGES_MAX:
@@ -315,11 +315,11 @@ def state_at(
 ) -> tuple[DeletionState, int]:
     """A stream's state as of log index `bound`, and the index of its record (0 if there is none). Raises
     `Corrupt`."""
-    found = store.mark(partition, mark_name(stream), index_max=bound) if store.has_deletions else None
-    if found is None:
+    mark = store.mark(partition, mark_name(stream), index_max=bound) if store.has_deletions else None
+    if mark is None:
         return INTACT, 0
-    (entry,) = store.entries_at(partition, [found.index])
-    return record_in(entry.content(found.ordinal)[0][0])[1], found.index
+    (entry,) = store.entries_at(partition, [mark.index])
+    return record_in(entry.content(mark.ordinal)[0][0])[1], mark.index
 
 
 def head_of(store: Records, partition: int, stream: str) -> tuple[int, int]:

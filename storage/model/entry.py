@@ -264,11 +264,11 @@ class Entry(NativeStruct, eq=False, gc=False):
     def chunks(self, placed: PlacedPart) -> list[Chunk]:
         """The chunks of one of its parts; raises `Corrupt`."""
         at = placed.at
-        found = []
+        chunks = []
         for head in placed.part.chunks:
-            found.append(self.chunk(head, at))
+            chunks.append(self.chunk(head, at))
             at += head.stored_size
-        return found
+        return chunks
 
     def chunk(self, head: ChunkHead, at: int) -> Chunk:
         """The chunk with this head at offset `at`. Raises `Corrupt` if it fails its checksum."""
@@ -307,10 +307,10 @@ class Entry(NativeStruct, eq=False, gc=False):
     def events_of(self, placed: PlacedPart) -> list[Event]:
         """The events of one of its parts. Raises `Corrupt`."""
         part = placed.part
-        found: list[Event] = []
+        events: list[Event] = []
         for chunk in self.chunks(placed):
-            first = len(found)
-            found += decode_chunk(
+            first = len(events)
+            events += decode_chunk(
                 chunk,
                 stream=part.stream,
                 partition=self.partition,
@@ -319,7 +319,7 @@ class Entry(NativeStruct, eq=False, gc=False):
                 first_tag_number=part.first_tag_number and part.first_tag_number + first,
                 timestamp_us=self.timestamp_us,
             )
-        return found
+        return events
 
     def payload(self) -> bytes:
         """The encoded heads. For a CONFIG entry, this is the configuration."""
@@ -540,8 +540,8 @@ def indexes_of(record: bytes) -> tuple[int, int]:
 
 
 def _first_index(gap: bytes) -> int:
-    found: int = _FIRST_INDEX.unpack_from(gap, HEADER_BYTES)[0]
-    return found
+    index: int = _FIRST_INDEX.unpack_from(gap, HEADER_BYTES)[0]
+    return index
 
 
 def span_of(record: bytes) -> tuple[int, int]:
@@ -551,8 +551,8 @@ def span_of(record: bytes) -> tuple[int, int]:
 
 
 def _heads_bytes(record: bytes) -> int:
-    found: int = _CRC.unpack_from(record, _HEADS_BYTES_AT)[0]
-    return found
+    size: int = _CRC.unpack_from(record, _HEADS_BYTES_AT)[0]
+    return size
 
 
 class Configuration(NamedTuple):
@@ -570,21 +570,21 @@ class Configuration(NamedTuple):
 
     def encode(self, why: str = "") -> bytes:
         """The payload of a CONFIG entry. `why` is a note for people who inspect the log."""
-        said = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
+        fields = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
         optional: dict[str, object] = {"why": why}
         if (fork := self.fork) is not None:
             optional.update(fork=(fork.after, fork.history), cause=fork.cause)
-        return pack({**said, **{key: value for key, value in optional.items() if value}})
+        return pack({**fields, **{key: value for key, value in optional.items() if value}})
 
     @classmethod
     def decode(cls, payload: bytes) -> Configuration:
         """Read a CONFIG entry's payload; raises `Corrupt`."""
         try:
-            found = _decode_configuration(payload)
+            decoded = _decode_configuration(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
-        fork = None if found.fork[1] == ORIGIN else Fork(found.fork[0], found.fork[1], found.cause)
-        return cls(found.voters, found.learners, found.outgoing, fork)
+        fork = None if decoded.fork[1] == ORIGIN else Fork(decoded.fork[0], decoded.fork[1], decoded.cause)
+        return cls(decoded.voters, decoded.learners, decoded.outgoing, fork)
 
     def members(self) -> tuple[str, ...]:
         """All replicas that receive the log, sorted and without duplicates."""

@@ -68,8 +68,8 @@ def forced(
 def _confirmed(state: PartitionState) -> int:
     """The last index up to which the log is known to be what readers have seen. The other voters may have
     replaced later entries, and committed theirs."""
-    committed = [one for one in state.configurations if one.index <= state.hard.commit]
-    in_force = {one.configuration.members() for one in state.configurations[len(committed) - 1 :]}
+    committed = [logged for logged in state.configurations if logged.index <= state.hard.commit]
+    in_force = {logged.configuration.members() for logged in state.configurations[len(committed) - 1 :]}
     if committed and len(in_force) == 1 and len(in_force.pop()) < 3:  # no quorum without this replica
         return state.last_index
     return state.hard.commit

@@ -85,21 +85,21 @@ Activity = Literal["busy", "vacant", "unknown"]
 
 
 def decide_filter(
-    stored: Definition, member: str, own: GroupFilter, others: Activity, *, is_waiting: bool
+    stored: Definition, member: str, wanted: GroupFilter, others: Activity, *, is_waiting: bool
 ) -> Verdict:
     """`is_waiting`: the member has met a wider filter, whose members may still be at work."""
     current = stored.filter
     if current is None:
         must_wait = is_waiting and others != "vacant"
-        return Verdict("wait") if must_wait else Verdict("work", Definition(member, own))
-    if own.covers(current):
-        if current.covers(own):
+        return Verdict("wait") if must_wait else Verdict("work", Definition(member, wanted))
+    if wanted.covers(current):
+        if current.covers(wanted):
             return Verdict("work")
-        return Verdict("work", Definition(member, own, (*stored.widened_from, current)[-WIDENINGS_MAX:]))
-    if others == "busy" and not current.covers(own):
+        return Verdict("work", Definition(member, wanted, (*stored.widened_from, current)[-WIDENINGS_MAX:]))
+    if others == "busy" and not current.covers(wanted):
         return Verdict("conflict")
     if others != "vacant":
         return Verdict("wait")
-    if any(own.covers(old) and old.covers(own) for old in stored.widened_from):
+    if any(wanted.covers(old) and old.covers(wanted) for old in stored.widened_from):
         return Verdict("superseded")
-    return Verdict("work", Definition(member, own))
+    return Verdict("work", Definition(member, wanted))

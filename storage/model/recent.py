@@ -37,12 +37,12 @@ class Recent(dict[K, V | None], Generic[K, V]):
         self._size = 0
 
     def __missing__(self, key: K) -> V | None:
-        found = self._old.pop(key, None)
-        if found is not None:
-            self[key] = found
+        value = self._old.pop(key, None)
+        if value is not None:
+            self[key] = value
             if self._size_of is not None:
-                self._size += self._size_of(found)
-        return found
+                self._size += self._size_of(value)
+        return value
 
     def put(self, key: K, value: V) -> None:
         """Remember a value; may begin a new generation."""

@@ -74,9 +74,9 @@ def choose_restore_point(sources: Sequence[Source], partitions: int, *, all_even
     )
     # Cuts are states of one cluster at different instants, so their sums order them.
     cuts = sorted(
-        (sum(one.cut), one.name, tuple(one.cut))
-        for one in sources
-        if one.cut and len(one.cut) == partitions
+        (sum(candidate.cut), candidate.name, tuple(candidate.cut))
+        for candidate in sources
+        if candidate.cut and len(candidate.cut) == partitions
     )
     name = cuts[-1][1] if cuts else ""
     usable = [cut for _, of, cut in cuts if of == name and all(map(int.__le__, cut, longest))]
@@ -89,7 +89,11 @@ def choose_restore_point(sources: Sequence[Source], partitions: int, *, all_even
         no_cut = f"no checkpoint reaches the cut of {name!r} in partition {short}; name one of every node"
     elif all_events:
         no_cut = "all events were asked for"
-    elif newer := [one.name for one in sources if one.name != name and _exceeds(one, usable[-1])]:
+    elif newer := [
+        candidate.name
+        for candidate in sources
+        if candidate.name != name and _exceeds(candidate, usable[-1])
+    ]:
         no_cut = (
             f"the checkpoint {min(newer)!r} has events after the cut of {name!r}; omit it to use the cut"
         )

@@ -86,7 +86,9 @@ class Planner:
     def __init__(self, store: Log, policies: Policies) -> None:
         self.policies = policies
         self._store = store
-        self._sizes = {one.prefix: PrefixSize(store, policies, one) for one in policies if one.size}
+        self._sizes = {
+            policy.prefix: PrefixSize(store, policies, policy) for policy in policies if policy.size
+        }
         self._empty_below: dict[tuple[int, str], int] = {}
         """By partition and prefix: a stream whose head is below this log index has no events left."""
 
@@ -252,5 +254,5 @@ class _Stream:
 
 
 def _slice(store: Log, partition: int, stream: str, version: int) -> StreamSlice | None:
-    found = store.slices(partition, stream, version, forward=True, slices_max=1)
-    return found[0] if found else None
+    slices = store.slices(partition, stream, version, forward=True, slices_max=1)
+    return slices[0] if slices else None

@@ -95,7 +95,9 @@ class PrefixSize:
     def cuts(self) -> Generator[None, None, dict[int, int]]:
         """For each partition, the last position that must go for the newer events to fit the limit."""
         excess, cuts = self.total - self._limit, {}
-        for segment in sorted(self._all(), key=lambda one: (one.last_us, one.partition, one.last_index)):
+        for segment in sorted(
+            self._all(), key=lambda item: (item.last_us, item.partition, item.last_index)
+        ):
             if excess <= 0:
                 break
             if segment.size <= excess:
@@ -139,9 +141,11 @@ class PrefixSize:
             if policy_for(self._policies, command.stream) is not self._policy:
                 continue
             version = max(1, state.first_version - 1, *(high for _, high in state.erased[-1:]))
-            found = self._store.slices(entry.partition, command.stream, version, forward=True, slices_max=1)
+            slices = self._store.slices(
+                entry.partition, command.stream, version, forward=True, slices_max=1
+            )
             for segment in segments:
-                if found and segment.first_index > found[0].index:
+                if slices and segment.first_index > slices[0].index:
                     break
                 segment.is_stale = True
 

@@ -186,9 +186,9 @@ class Scavenge:
         yield
         for version, last in ranges:
             while version <= last:
-                found = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
-                indexes.update(one.index for one in found if one.first_version <= last)
-                version = found[-1].first_version + found[-1].count if found else last + 1
+                slices = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
+                indexes.update(one.index for one in slices if one.first_version <= last)
+                version = slices[-1].first_version + slices[-1].count if slices else last + 1
                 yield
 
     def _prune(self) -> Iterator[None]:
@@ -337,8 +337,8 @@ class Scavenge:
     def _entry(self, index: int) -> Entry:
         return self._store.entries_at(self._partition, [index])[0]
 
-    def _slices(self, stream: str, version: int, most: int) -> list[StreamSlice]:
-        return self._store.slices(self._partition, stream, version, forward=True, slices_max=most)
+    def _slices(self, stream: str, version: int, slices_max: int) -> list[StreamSlice]:
+        return self._store.slices(self._partition, stream, version, forward=True, slices_max=slices_max)
 
 
 def _cleared(entry: Entry, placed: PlacedPart, state: DeletionState) -> tuple[Part, list[bytes]]:

@@ -30,11 +30,11 @@ def read_time(text: str) -> datetime:
     same text selects the same events on every machine. A space before the offset is a `+` that a URL
     decoded.
     """
-    found = _TYPED.fullmatch(text.strip())
-    if found is not None:
-        hour, _, rest = (found["time"] or "00:00").partition(":")
-        zone = f"{found['sign'].strip() or '+'}{found['offset']}" if found["offset"] else "Z"
-        text = f"{found['date']}T{hour:0>2}:{rest}{zone}"
+    match = _TYPED.fullmatch(text.strip())
+    if match is not None:
+        hour, _, rest = (match["time"] or "00:00").partition(":")
+        zone = f"{match['sign'].strip() or '+'}{match['offset']}" if match["offset"] else "Z"
+        text = f"{match['date']}T{hour:0>2}:{rest}{zone}"
     moment = datetime.fromisoformat(text)
     if moment.tzinfo is None:  # a compact form of ISO 8601, which a position or a Unix time can resemble
         raise ValueError(text)

@@ -309,14 +309,14 @@ def _interest_of(context: RequestContext) -> Interest:
 def _touched(interests: Container[Interest], entries: Iterable[Entry]) -> list[Interest]:
     """The interests that these entries have events for, or whose stream they delete from. Raises
     `Corrupt`."""
-    found: dict[Interest, None] = {}
+    touched: dict[Interest, None] = {}
     for entry in entries:
         for part in entry.parts:
             for interest in ((_STREAM, part.stream), (_TAG, tag_of(part.stream)), (_PARTITION, "")):
                 if interest in interests:
-                    found[interest] = None
+                    touched[interest] = None
             if part.stream.startswith(DELETIONS):  # a tombstone ends a subscription to the stream
                 for placed in entry.placed():
                     if (interest := (_STREAM, subject_of(entry, placed))) in interests:
-                        found[interest] = None
-    return list(found)
+                        touched[interest] = None
+    return list(touched)

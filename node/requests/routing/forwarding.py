@@ -111,17 +111,17 @@ class Forwarding:
     def take_back(self) -> list[RequestContext]:
         """Remove and return the requests whose route has changed. The appends among them are now in
         doubt."""
-        found: list[RequestContext] = []
+        contexts: list[RequestContext] = []
         for key in list(self._contexts):
             partition, peer = key
             decision = self._router.route(partition)
             if decision is HERE or (isinstance(decision, Forward) and decision.node_id != peer):
-                found += self._contexts.pop(key)
+                contexts += self._contexts.pop(key)
         for peer in [peer for peer in self._local if not self._router.may_answer(peer)]:
-            found += self._local.pop(peer)
-        for context in found:
+            contexts += self._local.pop(peer)
+        for context in contexts:
             context.lost()
-        return found
+        return contexts
 
     def _answered(
         self, context: RequestContext, decision: Forward, result: Result | AllsourceError

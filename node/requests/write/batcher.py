@@ -24,7 +24,7 @@ from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.log_view import LogView
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder, size_in_record
-from allsource.node.requests.write.tag_quota import LIMIT, counted
+from allsource.node.requests.write.tag_quota import LIMIT, charge_quota
 from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.append import (
     DuplicateIds,
@@ -159,9 +159,9 @@ class Batcher:
         if self._queue.is_empty or self._on_held is not None:
             return False
         slots = self._free_slots()
-        at_once, most_us, shared = DRAIN_AT_ONCE, RUN_US, self._scheduler.has_many_users()
+        at_once, budget_us, shared = DRAIN_AT_ONCE, RUN_US, self._scheduler.has_many_users()
         if shared:
-            at_once, most_us = 1, SHARED_RUN_US
+            at_once, budget_us = 1, SHARED_RUN_US
             if slots > 0 and (large := self._large_next()) is not None:
                 self._check_some(large)
                 return True
@@ -172,7 +172,7 @@ class Batcher:
         self._pressure = self._store.pressure()
         self._timestamp_us = self._wall_us()
         self._now = self._now_us()
-        end = self._now + most_us
+        end = self._now + budget_us
         drained, pending_before = 0, self._responder.pending_count
         while contexts:
             drained += len(contexts)
@@ -226,8 +226,8 @@ class Batcher:
     def _free_slots(self) -> int:
         """How many more appends may be proposed. At zero, the next responses schedule another run."""
         per_us = self._rate.per_us
-        most = PENDING_MAX if per_us is None else max(PENDING_MAX, int(PENDING_US * per_us))
-        return most - self._responder.pending_count
+        limit = PENDING_MAX if per_us is None else max(PENDING_MAX, int(PENDING_US * per_us))
+        return limit - self._responder.pending_count
 
     def _window_start_us(self) -> int:
         return self._timestamp_us - self._deduplication_window_us
@@ -265,7 +265,7 @@ class Batcher:
                 and context.user
                 and (bytes_max := self._tag_bytes_of(context.user)) is not None
             ):
-                decision = counted(decision, context.user, bytes_max, backlog.view)
+                decision = charge_quota(decision, context.user, bytes_max, backlog.view)
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)

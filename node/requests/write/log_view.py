@@ -59,46 +59,46 @@ class LogView:
 
     def head(self, stream: str) -> tuple[int, int]:
         """See `append.Log.head`."""
-        found = self._heads[stream]
-        if found is None:
-            found = head_of(self._indexes, self.partition, stream)
+        head = self._heads[stream]
+        if head is None:
+            head = head_of(self._indexes, self.partition, stream)
             if not self._is_ahead:  # `written` is not called if every append is rejected
                 self._heads.age()
-            self._heads[stream] = found
-        return found
+            self._heads[stream] = head
+        return head
 
     def deletion(self, stream: str) -> DeletionState:
         """The effect of the stream's deletions so far."""
-        found = self._deletions.get(stream)
-        return state_at(self._indexes, self.partition, stream)[0] if found is None else found
+        state = self._deletions.get(stream)
+        return state_at(self._indexes, self.partition, stream)[0] if state is None else state
 
     def tag(self, tag: str) -> tuple[int, int]:
         """`(newest number, index of the entry that holds it)`, or zeros if the tag has no events."""
-        found = self._tags[tag]
-        if found is None:
+        newest = self._tags[tag]
+        if newest is None:
             head = self._indexes.tag_head(self.partition, tag)
             if not self._is_ahead:
                 self._tags.age()
-            found = self._tags[tag] = (head.number, head.index) if head is not None else (0, 0)
-        return found
+            newest = self._tags[tag] = (head.number, head.index) if head is not None else (0, 0)
+        return newest
 
     def mark(self, name: str) -> MarkAt | None:
         """The mark's newest state, or None if it was never moved."""
-        found = self._marks[name]
-        if found is None:
-            found = self._indexes.mark(self.partition, name)
+        mark = self._marks[name]
+        if mark is None:
+            mark = self._indexes.mark(self.partition, name)
             if not self._is_ahead:
                 self._marks.age()
-            if found is not None:
-                self._marks[name] = found
-        return found
+            if mark is not None:
+                self._marks[name] = mark
+        return mark
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         """Where the append is that has a part with this first event id, or None."""
-        found = self._ids.get(first_event_id)
-        if found is None:
-            found = self._indexes.place_of_append(self.partition, first_event_id)
-        return found
+        place = self._ids.get(first_event_id)
+        if place is None:
+            place = self._indexes.place_of_append(self.partition, first_event_id)
+        return place
 
     def has_expired(self, place: Place) -> bool:
         """See `append.Log.has_expired`."""

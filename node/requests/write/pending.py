@@ -65,20 +65,21 @@ class Proposed:
         """The requests still waiting."""
         return self._contexts[self._answered :]
 
-    def answers(self, most: int, history: int = ORIGIN) -> list[tuple[RequestContext, AppendResult]]:
-        """Remove up to `most` waiting requests, and return each with its result. `history`: the entry's."""
+    def answers(self, count_max: int, history: int = ORIGIN) -> list[tuple[RequestContext, AppendResult]]:
+        """Remove up to `count_max` waiting requests, and return each with its result. `history`: the
+        entry's."""
         entry, position = self.entry, self._position
         index = stamped(entry.index, history)
         first = self._answered
-        end = min(first + most, len(self._contexts))
-        found = []
+        end = min(first + count_max, len(self._contexts))
+        results = []
         for ordinal in range(first, end):
             stored = StoredAppend(entry.partition, index, position, entry.appends[ordinal].parts)
             result = result_of(stored, duplicate=False)
             position = result.last_position + 1
-            found.append((self._contexts[ordinal], result))
+            results.append((self._contexts[ordinal], result))
         self._answered, self._position = end, position
-        return found
+        return results
 
 
 class PendingAppends:

@@ -25,7 +25,7 @@ def mark_of(user: str, tag: str) -> str:
     return f"{OWN}stored/{blake2b(name.encode(), digest_size=16).hexdigest()}"
 
 
-def counted(new: NewAppend, user: str, bytes_max: int, marks: Log) -> NewAppend:
+def charge_quota(new: NewAppend, user: str, bytes_max: int, marks: Log) -> NewAppend:
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
     exceed `bytes_max`."""
     added: dict[str, int] = {}

@@ -106,7 +106,7 @@ def test_a_coordinator_that_missed_heartbeats_for_long_moves_nothing() -> None:
             member.finish()
     before = [set(a.holds), set(b.holds)]
     late = 4 * SECOND + 3 * SESSION_US
-    assert group.figures(late).members == 0
+    assert group.metrics(late).members == 0
     assert not group.observe(late).holders
     for moment in range(3):
         for member in (a, b):
@@ -206,7 +206,7 @@ class HostHarness:
 
     @property
     def groups(self) -> set[str]:
-        return set(self.host.figures())
+        return set(self.host.metrics())
 
 
 def test_made_up_groups_do_not_lock_out_other_groups(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,7 @@ def test_a_step_is_logged_at_once_and_reported_for_a_while():
     now += STEP_REPORTED_US + 1
     watch.poll()
     watch.poll()
-    assert (watch.figures.step_s, watch.warnings()) == (0, [])
+    assert (watch.metrics.step_s, watch.warnings()) == (0, [])
 
 
 async def test_a_single_node_reports_its_step_and_then_the_timestamps_that_it_left():
@@ -61,4 +61,4 @@ async def test_every_node_names_the_wrong_clock_and_no_event_gets_its_time():
             await cluster.ask("n2", append((f"s-{number}", events(1))))
         for member in cluster.members.values():
             member.clock_watch.poll()
-            assert member.clock_watch.figures.timestamps_ahead_s < 600
+            assert member.clock_watch.metrics.timestamps_ahead_s < 600

@@ -91,7 +91,7 @@ async def test_every_replica_removes_deleted_data_without_being_asked():
         await until(lambda: all(secrets(cluster, node) == 5 for node in cluster.members))
         await delete(cluster)
         for node, member in cluster.members.items():
-            await until(lambda m=member: m.scavenger.figures()["scavenge_last_purge_timestamp_seconds"])
+            await until(lambda m=member: m.scavenger.metrics()["scavenge_last_purge_timestamp_seconds"])
             await until(lambda node=node: GAP in {entry.kind for entry in log_of(cluster, node)})
             assert secrets(cluster, node) == 0
             assert list(cluster.storages[node].verify(0)) == []
@@ -216,7 +216,7 @@ async def test_a_failed_purge_is_reported_and_repeated(monkeypatch):
             assert await requested(cluster) == ["no room"]
             assert service.may_hold_deleted(before := service.purged())
         await until(lambda: service.report()["purged_at"])
-        assert service.figures()["scavenge_failures"]
+        assert service.metrics()["scavenge_failures"]
         assert service.may_hold_deleted(before)
         assert not service.may_hold_deleted(service.purged())
 

@@ -102,7 +102,7 @@ def test_a_pass_reads_everything_within_the_budget_and_then_pauses_for_a_day() -
     assert size / RATE <= bench.now_s - began_s <= size / RATE + 10
     bench.run_until(lambda: bench.scrub.bytes > size)
     assert bench.now_s - began_s >= PASS_EVERY_S
-    assert bench.scrub.figures()["scrub_last_pass_timestamp_seconds"] == int(began_s + size / RATE + 1)
+    assert bench.scrub.metrics()["scrub_last_pass_timestamp_seconds"] == int(began_s + size / RATE + 1)
 
 
 def test_a_clock_that_was_ahead_does_not_suspend_the_scrub_for_a_year() -> None:
