@@ -5,7 +5,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
 
     daemon             startup, graceful shutdown, and the exit statuses
     assembly           builds a node from its components
-    participation      whether the node has joined its cluster, and who serves requests until then
+    participation      whether the node has joined its cluster, and the events of the peer links
     status             the node's view of the cluster, its readiness, and the data for its metrics
     backups            serves the logs to `allsource backup`
     checkpoints        copies of the node's store

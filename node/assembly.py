@@ -1,8 +1,8 @@
 """Builds a node from its components. Nothing is started here: no task, socket or timer.
 
-Each component receives its dependencies when it is constructed. One dependency is circular: a `ServingNode`
-sends on the peer links, and the links report when the node may start serving. So `PeerEvents` receives a
-factory for the `ServingNode`.
+Each component receives its dependencies when it is constructed. Some dependencies are circular: a
+`ServingNode` sends on the peer links, and the links report when the node may start serving. Such a
+component receives a callback, which finds the other one in `Parts` when it is called.
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ import random
 import resource
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
 
 from aiohttp import web
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.budgets.descriptors import caps_for
+from allsource.cluster.budgets.descriptors import Caps, caps_for
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.membership.addresses import AddressBook, Endpoint
 from allsource.cluster.membership.changes import members_of
@@ -31,7 +30,7 @@ from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig, 
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.protocol.kinds import CLIENT, PEER
-from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers
+from allsource.cluster.protocol.user_proof import NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
 from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
@@ -49,7 +48,6 @@ from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState, founding_map_for
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.bootstrap.origins import Origins
-from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
 from allsource.node.compiled import loading
 from allsource.node.console.origins import schemes_of
@@ -57,7 +55,6 @@ from allsource.node.console.site import ConsoleSite
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers
-from allsource.node.http.cluster import OldNodeCheck
 from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.guards import Hosts
 from allsource.node.http.listener import ListenerLimits
@@ -65,7 +62,7 @@ from allsource.node.http.proxies import Proxies
 from allsource.node.http.server import HttpServer
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
-from allsource.node.observe.insecure_callers import InsecureCallers, Kind
+from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
@@ -73,17 +70,17 @@ from allsource.node.participation import Participation
 from allsource.node.reconcile.joining import Joining
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member, log_ends_of
+from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import Faults, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.retention.peers import PeerRequests
 from allsource.node.scavenging import Scavenging
-from allsource.node.status import shared
+from allsource.node.status import NodeStatus, shared
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
-from allsource.storage.model.identity import Identity
 from allsource.storage.open import open_storage
 
 _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -100,285 +97,402 @@ def wall_us() -> int:
     return time.time_ns() // 1000
 
 
-Addresses = Mapping[str, tuple[str, int]]
-"""Host and port by node."""
 PEERS_EXPECTED = 15
 """File descriptors are reserved for at least this many members, because a cluster can grow."""
 
 
-class Parts(NamedTuple):
-    """A node's components, in the order in which they are started."""
+class Parts:
+    """A node's components, built on its opened storage, and the callbacks that connect them."""
 
-    storage: Storage
-    server: Server
-    http: HttpServer
-    peer_events: PeerEvents
-    joining: Joining
-    links: PeerLinks
-    participation: Participation
-    users: UsersWatcher | None
-    """None without a users file."""
-    trail: AuditTrail
-    certificates: NodeCertificates | None
-    """None without TLS."""
+    def __init__(
+        self,
+        settings: Settings,
+        node_id: str,
+        storage: Storage,
+        log: FilteringBoundLogger,
+        *,
+        left: Callable[[str], None],
+        join_addresses: Sequence[str] = (),
+        stop: Callable[[str], None] = lambda reason: None,
+        obsolete: str = "",
+    ) -> None:
+        """Build the components.
 
+        - `left` is called with the reason when the cluster removes this node.
+        - `join_addresses`: HTTP addresses of the cluster to join, besides those in the settings.
+        - `stop` is called with the reason when this node must stop because of another cluster or founder.
+        - `obsolete`: the founding id of a cluster whose claim on this node's name is to be ignored.
 
-def build_node(
-    settings: Settings,
-    node_id: str,
-    storage: Storage,
-    log: FilteringBoundLogger,
-    *,
-    left: Callable[[str], None],
-    join_addresses: Sequence[str] = (),
-    stop: Callable[[str], None] = lambda reason: None,
-    obsolete: str = "",
-) -> Parts:
-    """Build a node on its opened storage.
+        Raises `NodeRemoved` if the cluster has already removed this data directory, `TooFewDescriptors` if
+        the limit on open files is too low, and `ConfigFault` if the users file is invalid.
+        """
+        self.storage = storage
+        self._settings = settings
+        self._me = settings.node(node_id)
+        self._log = log
+        self._left = left
+        self.certificates = _certificates(settings, node_id, log)
+        self._dials_with = self.certificates if settings.tls.is_dialled else None
+        self._metrics = LockFreeMetrics()
+        self._instruments = Instruments(self._metrics)
+        self._queue: LockFreeEventQueue[RequestContext] = LockFreeEventQueue(settings.limits.queue_capacity)
 
-    - `left` is called with the reason when the cluster removes this node.
-    - `join_addresses`: HTTP addresses of the cluster to join, besides those in the settings.
-    - `stop` is called with the reason when this node must stop because of another cluster or founder.
-    - `obsolete`: the founding id of a cluster whose claim on this node's name is to be ignored.
+        self.bootstrap = bootstrap = Bootstrap(
+            storage,
+            node_id,
+            storage.identity.replica_id,
+            founding_map_for(settings, storage),
+            incarnation=storage.identity.incarnation,
+            joins=bool(join_addresses),
+            waits=True,
+        )
+        if obsolete:
+            bootstrap.ignore(obsolete)
+        _check_join_state(bootstrap)
+        self._formats = MemberFormats(bootstrap, storage, log)
+        self._address_book = AddressBook(
+            node_id, members_of(settings), lambda: bootstrap.map, lambda peer: self.links.reached_at(peer)
+        )
+        self._incarnation_check = IncarnationCheck(
+            bootstrap,
+            log,
+            log_ends=self._log_ends,
+            acknowledged_by=lambda peer: member.acknowledged_by(peer) if (member := self._member()) else (),
+            is_serving=lambda: self._member() is not None,
+            removed=left,
+        )
+        self._origins = Origins(
+            bootstrap,
+            storage.identity,
+            log,
+            join=self._join_at,
+            stop=stop,
+            disconnect=self._disconnect,
+            is_connected=lambda peer: self.links.reached_at(peer) is not None,
+            has_no_events=self._has_no_events,
+        )
 
-    Raises `NodeRemoved` if the cluster has already removed this data directory, `TooFewDescriptors` if the
-    limit on open files is too low, and `ConfigFault` if the users file is invalid.
-    """
-    loop, clocks = asyncio.get_running_loop(), Clocks(clock_us, wall_us)
-    certificates = _certificates(settings, node_id, log)
-    dials_with = certificates if settings.tls.is_dialled else None
-    metrics = LockFreeMetrics()
-    instruments = Instruments(metrics)
-    queue: LockFreeEventQueue[RequestContext] = LockFreeEventQueue(settings.limits.queue_capacity)
-    identity = storage.identity
-    bootstrap = Bootstrap(
-        storage,
-        node_id,
-        identity.replica_id,
-        founding_map_for(settings, storage),
-        incarnation=identity.incarnation,
-        joins=bool(join_addresses),
-        waits=True,
-    )
-    if obsolete:
-        bootstrap.ignore(obsolete)
-    _check_join_state(bootstrap)
-    formats = MemberFormats(bootstrap, storage, log)
-    trail = AuditTrail(
-        node_id,
-        lambda: participation.member.service.submit if participation.member is not None else None,
-        log,
-        steady_us=clocks.steady,
-        wall_us=clocks.wall,
-    )
-    audit = Audit(log, trail.take)
-    users = _users(settings, node_id, audit)
-    accounts = Accounts(users.named if users is not None else _no_user, clocks.steady, instruments.limited)
-    shares = FairShares(clocks.steady, worked_us, lambda name: accounts.limits_of(name).inflight)
-    participation = Participation(
-        settings,
-        node_id,
-        storage,
-        queue,
-        newest_map=lambda: bootstrap.map,
-        missing=bootstrap.missing,
-        log_ends=lambda: _log_ends(storage, settings.partitions + 1),
-        conflict=lambda: bootstrap.conflict,
-        founding_id=lambda: bootstrap.founding_id,
-    )
-    address_book = AddressBook(
-        node_id, members_of(settings), lambda: bootstrap.map, lambda peer: links.reached_at(peer)
-    )
-    participation.view.locate = address_book.locate
-    participation.view.format_of = formats.format_of
-    insecure = InsecureCallers(clocks.steady, partial(_log_insecure_call, ClientErrorLog(log)))
-    participation.view.insecure_callers = insecure
-    incarnation_check = IncarnationCheck(
-        bootstrap,
-        log,
-        log_ends=lambda: participation.now.log_ends(),
-        acknowledged_by=lambda peer: participation.now.acknowledged_by(peer),
-        is_serving=lambda: participation.member is not None,
-        removed=left,
-    )
+        self.trail = AuditTrail(
+            node_id,
+            lambda: member.service.submit if (member := self._member()) else None,
+            log,
+            steady_us=clock_us,
+            wall_us=wall_us,
+        )
+        self._audit = Audit(log, self.trail.take)
+        users_file = settings.auth.users_file
+        self.users = UsersWatcher(file_of(users_file, node_id), self._audit) if users_file else None
+        self._user_named: Callable[[str], User | None] = lambda name: None
+        if self.users is not None:
+            self._user_named = self.users.named
+        self._accounts = Accounts(self._user_named, clock_us, self._instruments.limited)
+        self._shares = FairShares(clock_us, worked_us, lambda name: self._accounts.limits_of(name).inflight)
 
-    def remember(newest: ClusterMap) -> None:
-        bootstrap.adopt(newest)
-        links.set_members(bootstrap.addresses)
-        server.recheck_peers(bootstrap.refusal_of)
+        self.joining = self._build_joining(join_addresses)
+        self.participation: Participation = Participation(
+            bootstrap,
+            self._incarnation_check,
+            self._build_status(),
+            partial(self._build_member, Clocks(clock_us, wall_us)),
+            log,
+            asks_to_join=self.joining.ask,
+            stop=stop,
+        )
+        self.links: PeerLinks = self._build_links()
 
-    def on_admitted(by_map: ClusterMap) -> None:
-        incarnation_check.on_admitted(by_map)
-        links.set_members(bootstrap.addresses)
-        peer_events.joined()
+        caps = caps_for(
+            resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes))
+        )
+        admission = Admission(
+            self._shares, self._accounts, clock_us, self._instruments.refused, self._audit
+        )
+        self.server = self._build_server(admission, caps)
+        self.links.arriving_bytes = self.server.arriving_bytes
+        if self.users is not None:
+            self.users.on_change.append(lambda before, after: self._shares.reload_limits())
+            self.users.on_change.append(
+                lambda before, after: end_revoked(self.server.connections, before, after)
+            )
+        self.http = HttpServer(
+            self._build_app(admission),
+            *http_listen_address(settings, self._me),
+            limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
+            certificates=self.certificates,
+            accepts_plain=settings.tls.is_optional,
+        )
 
-    def join_at(addresses: Sequence[str]) -> None:
-        joining.add_addresses(addresses)
-        peer_events.ask_to_join()
+    def stop_serving(self) -> None:
+        """Stop the `ServingNode`, if there is one."""
+        if (member := self._member()) is not None:
+            member.stop()
 
-    def dialled_by(hello: Hello, again: bool) -> None:
+    # -- components
+
+    def _build_joining(self, addresses: Sequence[str]) -> Joining:
+        settings, me = self._settings, self._me
+        peers = [written_address(node.host, node.http_port) for node in settings.nodes if node.id != me.id]
+        request = {
+            "id": me.id,
+            "host": me.host,
+            "port": me.port,
+            "http_port": me.http_port,
+            "zone": me.zone,
+            "replica_id": self.storage.identity.replica_id,
+            "partitions": settings.partitions,
+            "replication_factor": settings.replication_factor,
+        }
+        return Joining(
+            [*addresses, *peers],
+            settings.secret,
+            request,
+            self._log,
+            on_admitted=self._on_admitted,
+            certificates=self._dials_with,
+        )
+
+    def _build_status(self) -> NodeStatus:
+        bootstrap, error_log = self.bootstrap, ClientErrorLog(self._log)
+        view = NodeStatus(
+            self._settings,
+            self._me.id,
+            self.storage,
+            self._queue,
+            self._member,
+            lambda: bootstrap.map,
+            lambda: bootstrap.founding_id,
+        )
+        view.locate = self._address_book.locate
+        view.format_of = self._formats.format_of
+        view.insecure_callers = InsecureCallers(
+            clock_us,
+            lambda kind, origin: error_log.client(
+                f"accepted a call that a stricter mode would reject ({kind})", peer=origin
+            ),
+        )
+        return view
+
+    def _build_member(self, clocks: Clocks) -> ServingNode:
+        view = self.participation.view
+        map_store = MapStore(
+            lambda: self.bootstrap.map, self._remember, self._left, self._poll, self._address_book.locate
+        )
+        return build_member(
+            ReplicaContext(
+                self._settings,
+                self._me.id,
+                self.storage,
+                self.links,
+                map_store,
+                self._queue,
+                shared(view.describe, view.stamp, clocks.steady),
+                self._instruments,
+                self._log,
+                asyncio.get_running_loop(),
+                clocks,
+                seed=int.from_bytes(os.urandom(8), "big"),
+                has_many_users=self._shares.compete,
+                tag_bytes_of=lambda user: self._accounts.limits_of(user).tag_bytes,
+                deletion_refusal=self._formats.deletion_refusal,
+            )
+        )
+
+    def _build_links(self) -> PeerLinks:
+        settings, me = self._settings, self._me
+        return PeerLinks(
+            self.bootstrap.addresses,
+            DiallerConfig(
+                settings.secret,
+                self.storage.identity,
+                PEER,
+                memory=self._incarnation_check,
+                origins=self._origins,
+                previous_secret=settings.previous_secret,
+                listens_at=(me.host, me.port, me.http_port),
+                formats=self._formats,
+            ),
+            self.participation,
+            alternatives=self._address_book.alternatives,
+            jitter=random.random,
+            # Short enough for several connection attempts within one suspicion timeout.
+            connect_timeout_s=min(max(0.25, 0.6 * settings.suspicion_timeout_ms / 1000), 2.0),
+            outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
+            certificates=self._dials_with,
+        )
+
+    def _build_server(self, admission: Admission, caps: Caps) -> Server:
+        settings, limits, error_log = self._settings, self._settings.limits, ClientErrorLog(self._log)
+        acceptor = AcceptorConfig(
+            settings.secret,
+            settings.client_secret,
+            self.storage.identity,
+            self._address_book,
+            settings.partitions,
+            WireLimits(
+                limits.frame_bytes_max,
+                limits.event_bytes_max,
+                limits.append_bytes_max,
+                limits.append_events_max,
+            ),
+            self._incarnation_check,
+            settings.previous_secret,
+            settings.previous_client_secret,
+            self.users or NoUsers(),
+            self.bootstrap.founders,
+            origins=self._origins,
+            deprecated_client_keys=settings.deprecated_client_keys,
+            compiled=loading.is_used(),
+            formats=self._formats,
+            log_format=FORMAT_WITH_DELETIONS,
+        )
+        faults = Faults(self._log, self._instruments, clock_us)
+        return Server(
+            NativeHandler(self.participation, admission, self._user_named, faults.met),
+            acceptor,
+            *listen_address(settings, self._me),
+            on_peer=self._dialled_by,
+            outgoing_bytes_max=_outgoing_bytes_max(limits),
+            held_bytes_max=limits.held_bytes_max,
+            connections_max=caps.clients,
+            unauthenticated_max=caps.unauthenticated,
+            on_refusal=self._incarnation_check.refused_by,
+            on_violation=ProtocolViolations(self._log, self._instruments, clock_us).heard,
+            on_error=lambda why, origin: error_log.client(
+                "rejected a connection on the peer port", why=why, peer=origin
+            ),
+            certificates=self.certificates,
+            on_wrong_secret=lambda origin: self._audit.on_rejected(
+                "", origin, "connect", "wrong key or token"
+            ),
+            shares=self._shares,
+            refusal_of=partial(refusal_of, self._accounts),
+            on_plain=self._count_plain if settings.tls.is_optional else None,
+        )
+
+    def _build_app(self, admission: Admission) -> web.Application:
+        settings, participation, node_id = self._settings, self.participation, self._me.id
+        checkpoints = Checkpoints(
+            self.storage, node_id, self._me.data_dir, self._member, settings.limits.checkpoints_max
+        )
+        # The host names under which a browser may reach this node.
+        hosts = Hosts(
+            [
+                *(node.host for node in settings.nodes),
+                socket.gethostname(),
+                http_listen_address(settings, self._me)[0],
+                *settings.http.allowed_hosts,
+            ],
+            only_for_browsers=settings.http.programs_use_any_host,
+        )
+        secrets = (settings.secret, settings.previous_secret)
+        client_secrets = (settings.client_secret, settings.previous_client_secret)
+        app = make_app(
+            participation,
+            limits=settings.limits,
+            metrics_render=lambda: render(
+                self._metrics, participation.view.samples(), participation.view.storage_properties()
+            ),
+            readiness=participation.waits_for,
+            answered=self._instruments.http_answered,
+            checkpoints=checkpoints,
+            scavenging=Scavenging(node_id, self._member, checkpoints),
+            backups=Backups(self.storage, self._member, wall_us),
+            secrets=secrets,
+            controller=lambda: member.controller if (member := self._member()) else None,
+            partitions=settings.partitions,
+            hosts=hosts,
+            proxies=Proxies(settings.http.trusted_proxies),
+            callers=None
+            if self.users is None
+            else Callers(
+                self.users,
+                client_secrets,
+                secrets,
+                self._audit,
+                admission.accounts,
+                allows_anonymous=settings.auth.is_optional,
+            ),
+            audit=self._audit,
+            admission=admission,
+            founding_id=participation.view.founding_id,
+            insecure=participation.view.insecure_callers if transition_of(settings) else None,
+            counts_plain=settings.tls.is_optional,
+            retention=lambda: member.retention if (member := self._member()) else None,
+            peers=PeerRequests(
+                participation.view.http_addresses_of_peers, settings.secret, self._dials_with
+            ),
+            check_old_node=partial(self._formats.check_newcomer, peers=self.links),
+            activity=lambda: member.activity if (member := self._member()) else None,
+            console=ConsoleSite(self._http_addresses, schemes_of(settings.tls))
+            if settings.http.console
+            else None,
+        )
+        app[COMPACT_RETRIES] = settings.http.compact_retries
+        app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
+        return app
+
+    # -- callbacks
+
+    def _member(self) -> ServingNode | None:
+        return self.participation.member
+
+    def _log_ends(self) -> Sequence[LogEnd]:
+        if (member := self._member()) is not None:
+            return member.log_ends
+        kept = LocalReplicas(self.storage, self._settings.partitions + 1).kept
+        return log_ends_of(DamagedPartitions(self.storage, sorted(kept)).states())
+
+    def _has_no_events(self) -> bool:
+        groups = member.core.groups if (member := self._member()) else {}
+        return all(
+            p in groups and groups[p].log.next_position == 1 for p in range(self._settings.partitions)
+        )
+
+    def _http_addresses(self) -> list[tuple[str, int]]:
+        return [
+            (at.host, at.http_port) for at in map(self._address_book.locate, self.bootstrap.map.members)
+        ]
+
+    def _count_plain(self, hello: Hello, origin: str) -> Callable[[], None]:
+        insecure = self.participation.view.insecure_callers
+        return insecure.begin("plain_peer" if hello.role == PEER else "plain_native", origin)
+
+    def _remember(self, newest: ClusterMap) -> None:
+        self.bootstrap.adopt(newest)
+        self.links.set_members(self.bootstrap.addresses)
+        self.server.recheck_peers(self.bootstrap.refusal_of)
+
+    def _on_admitted(self, by_map: ClusterMap) -> None:
+        self._incarnation_check.on_admitted(by_map)
+        self.links.set_members(self.bootstrap.addresses)
+        self.participation.joined()
+
+    def _join_at(self, addresses: Sequence[str]) -> None:
+        self.joining.add_addresses(addresses)
+        self.participation.ask_to_join()
+
+    def _dialled_by(self, hello: Hello, again: bool) -> None:
         """A peer that connects to this node is up, so connect back to it without the usual backoff."""
         if hello.listens_at is not None:
-            links.announced(
-                hello.node_id, address_book.announce(hello.node_id, Endpoint(*hello.listens_at))
+            self.links.announced(
+                hello.node_id, self._address_book.announce(hello.node_id, Endpoint(*hello.listens_at))
             )
-        links.peer_dialled_in(hello.node_id, again=again)
+        self.links.peer_dialled_in(hello.node_id, again=again)
 
-    def disconnect(peers_too: bool) -> None:
-        for connection in server.connections:
+    def _disconnect(self, peers_too: bool) -> None:
+        for connection in self.server.connections:
             if connection.hello is not None and (peers_too or connection.hello.role == CLIENT):
                 connection.close()
 
-    def has_no_events() -> bool:
-        groups = participation.member.core.groups if participation.member is not None else {}
-        return all(p in groups and groups[p].log.next_position == 1 for p in range(settings.partitions))
-
-    origins = Origins(
-        bootstrap,
-        identity,
-        log,
-        join=join_at,
-        stop=stop,
-        disconnect=disconnect,
-        is_connected=lambda peer: links.reached_at(peer) is not None,
-        has_no_events=has_no_events,
-    )
-
-    def refuse(peer: str, error: ProtocolError) -> None:
+    def _refuse(self, peer: str, error: ProtocolError) -> None:
         """Close the connections with a peer, so that it must pass a handshake again."""
-        server.recheck_peers(lambda node, replica_id: error if node == peer else None)
-        links.set_members({node: at for node, at in bootstrap.addresses.items() if node != peer})
-        links.set_members(bootstrap.addresses)
+        addresses = self.bootstrap.addresses
+        self.server.recheck_peers(lambda node, replica_id: error if node == peer else None)
+        self.links.set_members({node: at for node, at in addresses.items() if node != peer})
+        self.links.set_members(addresses)
 
-    def poll(pages: Pages, commit: int) -> None:
-        origins.poll(pages, commit)
-        formats.poll(refuse)
-
-    map_store = MapStore(
-        lambda: bootstrap.map, remember=remember, left=left, poll=poll, locate=address_book.locate
-    )
-    joining = Joining(
-        [
-            *join_addresses,
-            *(written_address(one.host, one.http_port) for one in settings.nodes if one.id != node_id),
-        ],
-        settings.secret,
-        _join_request(settings, node_id, identity),
-        log,
-        on_admitted=on_admitted,
-        certificates=dials_with,
-    )
-    peer_events = PeerEvents(
-        bootstrap,
-        incarnation_check,
-        participation,
-        lambda: build_member(
-            ReplicaContext(
-                settings,
-                node_id,
-                storage,
-                links,
-                map_store,
-                queue,
-                shared(participation.view.describe, participation.view.stamp, clocks.steady),
-                instruments,
-                log,
-                loop,
-                clocks,
-                seed=int.from_bytes(os.urandom(8), "big"),
-                has_many_users=shares.compete,
-                tag_bytes_of=lambda user: accounts.limits_of(user).tag_bytes,
-                deletion_refusal=formats.deletion_refusal,
-            )
-        ),
-        log,
-        asks_to_join=joining.ask,
-        stop=stop,
-    )
-    links = _build_links(
-        settings,
-        identity,
-        bootstrap.addresses,
-        address_book,
-        incarnation_check,
-        origins,
-        formats,
-        peer_events,
-        dials_with,
-    )
-    caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
-    me = settings.node(node_id)
-    native_at, http_at = listen_address(settings, me), http_listen_address(settings, me)
-    admission = Admission(shares, accounts, clocks.steady, instruments.refused, audit)
-    server = Server(
-        NativeHandler(
-            participation,
-            admission,
-            users.named if users is not None else _no_user,
-            Faults(log, instruments, clocks.steady).met,
-        ),
-        _acceptor(
-            settings,
-            identity,
-            bootstrap,
-            address_book,
-            incarnation_check,
-            origins,
-            formats,
-            users or NoUsers(),
-        ),
-        *native_at,
-        on_peer=dialled_by,
-        outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
-        held_bytes_max=settings.limits.held_bytes_max,
-        connections_max=caps.clients,
-        unauthenticated_max=caps.unauthenticated,
-        on_refusal=incarnation_check.refused_by,
-        on_violation=ProtocolViolations(log, instruments, clocks.steady).heard,
-        on_error=partial(_log_rejected_connection, ClientErrorLog(log)),
-        certificates=certificates,
-        on_wrong_secret=lambda origin: audit.on_rejected("", origin, "connect", "wrong key or token"),
-        shares=shares,
-        refusal_of=partial(refusal_of, accounts),
-        on_plain=partial(_count_plain, insecure) if settings.tls.is_optional else None,
-    )
-    links.arriving_bytes = server.arriving_bytes
-    if users is not None:
-        users.on_change.append(lambda before, after: shares.reload_limits())
-        users.on_change.append(lambda before, after: end_revoked(server.connections, before, after))
-    http = HttpServer(
-        _http_app(
-            settings,
-            node_id,
-            storage,
-            participation,
-            metrics,
-            instruments,
-            users,
-            audit,
-            admission,
-            partial(formats.check_newcomer, peers=links),
-            _console(settings, bootstrap, address_book),
-            PeerRequests(participation.view.http_addresses_of_peers, settings.secret, dials_with),
-        ),
-        *http_at,
-        limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
-        certificates=certificates,
-        accepts_plain=settings.tls.is_optional,
-    )
-    return Parts(
-        storage, server, http, peer_events, joining, links, participation, users, trail, certificates
-    )
-
-
-def _no_user(name: str) -> User | None:
-    return None
-
-
-def _users(settings: Settings, node_id: str, audit: Audit) -> UsersWatcher | None:
-    """A watcher for the users file, if the settings name one."""
-    path = settings.auth.users_file
-    return UsersWatcher(file_of(path, node_id), audit) if path else None
+    def _poll(self, pages: Pages, commit: int) -> None:
+        self._origins.poll(pages, commit)
+        self._formats.poll(self._refuse)
 
 
 def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -> NodeCertificates | None:
@@ -399,24 +513,6 @@ def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -
     )
 
 
-def _log_rejected_connection(error_log: ClientErrorLog, why: str, origin: str) -> None:
-    error_log.client("rejected a connection on the peer port", why=why, peer=origin)
-
-
-def _log_insecure_call(error_log: ClientErrorLog, kind: Kind, origin: str) -> None:
-    error_log.client(f"accepted a call that a stricter mode would reject ({kind})", peer=origin)
-
-
-def _count_plain(insecure: InsecureCallers, hello: Hello, origin: str) -> Callable[[], None]:
-    return insecure.begin("plain_peer" if hello.role == PEER else "plain_native", origin)
-
-
-def _log_ends(storage: Storage, partitions: int) -> list[LogEnd]:
-    """The log ends of a node that has not joined yet."""
-    kept = LocalReplicas(storage, partitions).kept
-    return log_ends_of(DamagedPartitions(storage, sorted(kept)).states())
-
-
 class NodeRemoved(StorageFault):
     """The cluster has removed the node that this data directory belongs to."""
 
@@ -432,177 +528,6 @@ def _check_join_state(bootstrap: Bootstrap) -> None:
         )
     if bootstrap.conflict and bootstrap.join_state is not JoinState.FORMING:
         raise ForeignDirectory(bootstrap.conflict)
-
-
-def _join_request(settings: Settings, node_id: str, identity: Identity) -> dict[str, Any]:
-    """The body of this node's request to join."""
-    me = settings.node(node_id)
-    return {
-        "id": node_id,
-        "host": me.host,
-        "port": me.port,
-        "http_port": me.http_port,
-        "zone": me.zone,
-        "replica_id": identity.replica_id,
-        "partitions": settings.partitions,
-        "replication_factor": settings.replication_factor,
-    }
-
-
-def _console(settings: Settings, bootstrap: Bootstrap, address_book: AddressBook) -> ConsoleSite | None:
-    """The web console, unless it is switched off."""
-
-    def members() -> list[tuple[str, int]]:
-        return [(at.host, at.http_port) for at in map(address_book.locate, bootstrap.map.members)]
-
-    return ConsoleSite(members, schemes_of(settings.tls)) if settings.http.console else None
-
-
-def _http_app(
-    settings: Settings,
-    node_id: str,
-    storage: Storage,
-    participation: Participation,
-    metrics: LockFreeMetrics,
-    instruments: Instruments,
-    users: UsersWatcher | None,
-    audit: Audit,
-    admission: Admission,
-    check_old_node: OldNodeCheck,
-    console: ConsoleSite | None,
-    peers: PeerRequests,
-) -> web.Application:
-    limits = settings.limits
-    checkpoints = Checkpoints(
-        storage,
-        node_id,
-        settings.node(node_id).data_dir,
-        lambda: participation.now.save_commits(),
-        limits.checkpoints_max,
-        lambda: participation.member,
-    )
-    # The host names under which a browser may reach this node.
-    hosts = Hosts(
-        [
-            *(node.host for node in settings.nodes),
-            socket.gethostname(),
-            http_listen_address(settings, settings.node(node_id))[0],
-            *settings.http.allowed_hosts,
-        ],
-        only_for_browsers=settings.http.programs_use_any_host,
-    )
-    secrets = (settings.secret, settings.previous_secret)
-    client_secrets = (settings.client_secret, settings.previous_client_secret)
-    app = make_app(
-        participation,
-        limits=limits,
-        metrics_render=lambda: render(
-            metrics, participation.view.samples(), participation.view.storage_properties()
-        ),
-        readiness=participation.waits_for,
-        answered=instruments.http_answered,
-        checkpoints=checkpoints,
-        scavenging=Scavenging(node_id, lambda: participation.member, checkpoints),
-        backups=Backups(storage, lambda: participation.member, wall_us),
-        secrets=secrets,
-        controller=lambda: participation.member.controller if participation.member is not None else None,
-        partitions=settings.partitions,
-        hosts=hosts,
-        proxies=Proxies(settings.http.trusted_proxies),
-        callers=None
-        if users is None
-        else Callers(
-            users,
-            client_secrets,
-            secrets,
-            audit,
-            admission.accounts,
-            allows_anonymous=settings.auth.is_optional,
-        ),
-        audit=audit,
-        admission=admission,
-        founding_id=participation.view.founding_id,
-        insecure=participation.view.insecure_callers if transition_of(settings) else None,
-        counts_plain=settings.tls.is_optional,
-        retention=lambda: participation.member.retention if participation.member is not None else None,
-        peers=peers,
-        check_old_node=check_old_node,
-        activity=lambda: participation.member.activity if participation.member is not None else None,
-        console=console,
-    )
-    app[COMPACT_RETRIES] = settings.http.compact_retries
-    app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
-    return app
-
-
-def _acceptor(
-    settings: Settings,
-    identity: Identity,
-    bootstrap: Bootstrap,
-    address_book: AddressBook,
-    memory: IncarnationCheck,
-    origins: Origins,
-    formats: MemberFormats,
-    users: KnownUsers,
-) -> AcceptorConfig:
-    limits = settings.limits
-    return AcceptorConfig(
-        settings.secret,
-        settings.client_secret,
-        identity,
-        address_book,
-        settings.partitions,
-        WireLimits(
-            limits.frame_bytes_max,
-            limits.event_bytes_max,
-            limits.append_bytes_max,
-            limits.append_events_max,
-        ),
-        memory,
-        settings.previous_secret,
-        settings.previous_client_secret,
-        users,
-        bootstrap.founders,
-        origins=origins,
-        deprecated_client_keys=settings.deprecated_client_keys,
-        compiled=loading.is_used(),
-        formats=formats,
-        log_format=FORMAT_WITH_DELETIONS,
-    )
-
-
-def _build_links(
-    settings: Settings,
-    identity: Identity,
-    addresses: Addresses,
-    address_book: AddressBook,
-    memory: IncarnationCheck,
-    origins: Origins,
-    formats: MemberFormats,
-    peer_events: PeerEvents,
-    certificates: NodeCertificates | None,
-) -> PeerLinks:
-    me = settings.node(identity.node_id)
-    return PeerLinks(
-        addresses,
-        DiallerConfig(
-            settings.secret,
-            identity,
-            PEER,
-            memory=memory,
-            origins=origins,
-            previous_secret=settings.previous_secret,
-            listens_at=(me.host, me.port, me.http_port),
-            formats=formats,
-        ),
-        peer_events,
-        alternatives=address_book.alternatives,
-        jitter=random.random,
-        # Short enough for several connection attempts within one suspicion timeout.
-        connect_timeout_s=min(max(0.25, 0.6 * settings.suspicion_timeout_ms / 1000), 2.0),
-        outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
-        certificates=certificates,
-    )
 
 
 def _outgoing_bytes_max(limits: Limits) -> int:

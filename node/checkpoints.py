@@ -48,17 +48,14 @@ class Checkpoints:
         storage: Storage,
         node_id: str,
         data_dir: Path,
-        save_commits: Callable[[], None],
-        most: int,
-        member: Callable[[], ServingNode | None] = lambda: None,
+        member: Callable[[], ServingNode | None],
+        checkpoints_max: int,
     ) -> None:
-        """`save_commits` writes the commit indexes to storage (`Driver.save_commits`). `most` limits the
-        number of checkpoints. `member` returns None until the node has joined its cluster."""
+        """`member` returns None until the node has joined its cluster."""
         self._storage = storage
         self._node_id = node_id
         self._data_dir = data_dir
-        self._save_commits = save_commits
-        self._most = most
+        self._checkpoints_max = checkpoints_max
         self._member = member
         self._making = asyncio.Lock()
         self._cuts = CutParticipant(member, storage.partition_count)
@@ -83,8 +80,9 @@ class Checkpoints:
             place = await asyncio.to_thread(self._place_for, name)
             if cut is not None:
                 await self._cuts.catch_up(cut)
-            self._save_commits()
-            member, purged = self._member(), self._purged()
+            if (member := self._member()) is not None:
+                member.driver.save_commits()
+            purged = self._purged()
             with (
                 nullcontext() if member is None or cut is None else member.scavenger.cuts.checkpointing(cut)
             ):
@@ -110,7 +108,7 @@ class Checkpoints:
 
     def _place_for(self, name: str) -> Path:
         place = place_for(self._data_dir, name)
-        check_checkpoint_limit(place.parent, self._most)
+        check_checkpoint_limit(place.parent, self._checkpoints_max)
         return place
 
     async def listed(self) -> dict[str, Any]:

@@ -49,7 +49,7 @@ from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
 from allsource.config.values import is_ip_address, is_loopback, written_address
-from allsource.node.assembly import NodeRemoved, Parts, build_node, open_node_storage
+from allsource.node.assembly import NodeRemoved, Parts, open_node_storage
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
 from allsource.node.observe.logging import node_log
@@ -205,7 +205,8 @@ class Node:
         """Reject new requests, finish those in flight, and transfer every leadership. Before that, flush
         the audit trail for at most a quarter of the time."""
         await self.parts.trail.flush(timeout_s / 4)
-        await self.parts.participation.now.leave(timeout_s * 3 / 4)
+        if (member := self.parts.participation.member) is not None:
+            await member.leave(timeout_s * 3 / 4)
 
     def reload(self) -> None:
         """Reload the users file and the certificates, if they have changed."""
@@ -252,10 +253,10 @@ async def start_node(
         # Recheck corrupt partitions before any caller is waiting. This is rare, but can be slow.
         _recheck_quarantined(storage, settings, log)
         _log_forced_recoveries(storage, settings, log)
-        parts = build_node(
+        parts = Parts(
             settings, node_id, storage, log, left=left, join_addresses=join, stop=refused, obsolete=obsolete
         )
-        undo.callback(lambda: parts.participation.now.stop())  # in case the node joins during shutdown
+        undo.callback(parts.stop_serving)  # in case the node joins during shutdown
         parts.trail.start()
         undo.push_async_callback(parts.trail.stop)
         if parts.users is not None:
@@ -265,24 +266,24 @@ async def start_node(
         # so that peers reach this node at their first attempt.
         await parts.server.start()
         undo.push_async_callback(parts.server.close)
-        if parts.peer_events.may_found:
+        if parts.bootstrap.may_found:
             # Connect to the peers, which may make this node join at once, but do not found a cluster yet.
             # The HTTP port opens afterwards, so a single node that is listening has been founded.
             parts.links.start()
             undo.push_async_callback(parts.links.close)
             undo.push_async_callback(parts.joining.stop)
-            await parts.peer_events.listen_first(listen_first_s)
+            await parts.participation.listen_first(listen_first_s)
         await parts.http.start()
         undo.push_async_callback(parts.http.stop)
         _log_durability(settings, node_id, log)
         # Join. A node may vote only if it has met every member once and no peer considers it stale
         # (`bootstrap`). Any other node starts serving when its peers have accepted it.
-        parts.peer_events.join()
+        parts.participation.join()
         parts.links.start()
         undo.push_async_callback(parts.links.close)
         undo.push_async_callback(parts.joining.stop)
         # Stop serving before the links close, so that closing them does not make the peers suspect.
-        undo.callback(lambda: parts.participation.now.stop())
+        undo.callback(parts.stop_serving)
         me = settings.node(node_id)
         checking = asyncio.create_task(warn_about_loopback(settings, node_id, log))
         undo.push_async_callback(asyncio.wait, [checking])

@@ -4,5 +4,4 @@ join_state     the durable record of this node's membership and of its peers' id
 incarnations   the handshake check that detects a stale data directory
 origins        detects a second cluster with the same id, and founders whose settings or data differ
 member_formats keeps deletion records away from members that cannot read them
-peer_events    handles the peer links' events, and starts serving once the peers accept the node
 """

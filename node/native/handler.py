@@ -25,7 +25,7 @@ from allsource.storage.model.partition import POLICY_STREAM
 class NativeHandler:
     """Handles requests, consensus messages and heartbeats from the native port.
 
-    `participation` drops consensus messages until this node has joined. `user_of` looks up a user's current
+    Consensus messages are dropped until this node has joined. `user_of` looks up a user's current
     entry. `on_fault` turns an unexpected exception into the response.
     """
 
@@ -46,7 +46,8 @@ class NativeHandler:
         """Requests of a client, or (`forwarded`) of a peer. An exception fails only its request, because a
         peer's link carries the requests of many callers."""
         # Requests that need no admission go straight to the service, unless something wraps its `submit`.
-        owner: object = None if caller.user else getattr(self._participation.now.submit, "__self__", None)
+        member = self._participation.member
+        owner: object = None if caller.user or member is None else getattr(member.submit, "__self__", None)
         service = owner if isinstance(owner, Service) else None
         now = 0 if service is None else service.now_us()
         for request_id, timeout_ms, request in batch:
@@ -62,7 +63,7 @@ class NativeHandler:
     def _admit(
         self, caller: RequestInbox, reply: Reply, timeout_ms: int, request: Request, forwarded: bool
     ) -> None:
-        node, name, changes = self._participation.now, caller.user, self._policy_changes
+        node, name, changes = self._participation, caller.user, self._policy_changes
         if forwarded:  # the node that the client reached has admitted it
             node.submit(request, timeout_ms=timeout_ms, forwarded=True, reply=reply, source=caller)
             return
@@ -76,19 +77,22 @@ class NativeHandler:
         """A connection is writable again, or has closed."""
         if caller.closing:
             self._admission.accounts.disconnected(caller)
-        self._participation.now.on_drain(caller)
+        self._participation.on_drain(caller)
 
     def messages(self, peer: str, messages: list[Message]) -> None:
         """Consensus messages of a peer, in order."""
-        self._participation.now.messages(peer, messages)
+        if (member := self._participation.member) is not None:
+            member.driver.messages(peer, messages)
 
     def beat(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat."""
-        self._participation.now.beat(peer, beat)
+        if (member := self._participation.member) is not None:
+            member.beat(peer, beat)
 
     def lost(self, peer: str) -> None:
         """EOF on a connection that a peer had opened."""
-        self._participation.now.lost(peer)
+        if (member := self._participation.member) is not None:
+            member.lost(peer)
 
 
 def refusal_of(accounts: Accounts, connection: RequestInbox) -> ProtocolError | None:

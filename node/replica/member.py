@@ -86,7 +86,7 @@ class ServingNode:
         self.reconciler = reconciler
         self.controller = controller
         self._control = reconciler.map.control
-        self._log_ends = log_ends
+        self.log_ends = log_ends
         self._promises_last = promises_last
         self._peers = peers
         self._poller = poller
@@ -104,9 +104,6 @@ class ServingNode:
         self._logged_stuck = False
         self._led: set[int] = set()
         self.submit = service.submit
-        self.on_drain = service.on_drain
-        self.messages = driver.messages
-        self.save_commits = driver.save_commits
         self.propose_queued = batcher.propose_queued
         self.synced = instruments.synced
         driver.work = self
@@ -146,12 +143,6 @@ class ServingNode:
         self.service.close()
         self.driver.stop()
         self._leadership_log.tell()
-
-    # -- data for handshakes
-
-    def log_ends(self) -> Sequence[LogEnd]:
-        """Where the durable logs ended when they were opened."""
-        return self._log_ends
 
     def acknowledged_by(self, peer: str) -> Sequence[LogEnd]:
         """What the peer has acknowledged, and so must still have. Empty with `durability: os`, where the

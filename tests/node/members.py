@@ -106,7 +106,7 @@ class Link:
         arrived = decode_messages(
             unpack(batch_prefix(Kind.MESSAGES, len(messages)) + b"".join(map(encode_message, messages)))
         )
-        self._deliver(peer, lambda member: member.messages(self.node_id, arrived))
+        self._deliver(peer, lambda member: member.driver.messages(self.node_id, arrived))
 
     def send_beat(self, peer: str, beat: Heartbeat) -> None:
         arrived = decode_beat(unpack(encode_beat(beat)))

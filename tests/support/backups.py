@@ -58,7 +58,7 @@ class Site:
     def scavenge(self):
         """Scavenge now, as if the deduplication window had passed."""
         parts = self.nodes.running["n1"].parts
-        parts.participation.now.save_commits()
+        parts.participation.member.driver.save_commits()
         for partition in range(PARTITIONS):
             bound = parts.participation.member.replica.commit_index(partition)
             list(Scavenge(parts.storage, partition, bound, 1 << 61).steps())

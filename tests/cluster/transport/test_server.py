@@ -375,7 +375,7 @@ async def test_a_handler_that_raises_fails_one_request_and_no_connection() -> No
             raise RuntimeError("a bug of ours")
         reply(ClusterView({"up": True}))
 
-    node: Any = SimpleNamespace(now=SimpleNamespace(submit=submit, on_drain=id, lost=id))
+    node: Any = SimpleNamespace(member=None, submit=submit, on_drain=id)
     met: list[Exception] = []
 
     def on_fault(error: Exception) -> AllsourceError:

@@ -802,6 +802,6 @@ async def test_messages_after_shutdown_have_no_effect() -> None:
         member = cluster.members["n1"]
         member.stop()
         nothing: list[Message] = []
-        member.messages("n1", nothing)
+        member.driver.messages("n1", nothing)
         await asyncio.sleep(0)
         assert cluster.metrics["n1"].snapshot().errors == 0
