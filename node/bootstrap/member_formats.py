@@ -18,13 +18,14 @@ from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import Report, Reports, read_reports
-from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Result
+from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.replica.exit import ending_on_failure
+from allsource.node.requests.internal import PendingResult
 from allsource.node.requests.routing.forwarding import Peers
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
-from allsource.storage.model.errors import AllsourceError, DiskFull, UpgradeRequired
+from allsource.storage.model.errors import DiskFull, UpgradeRequired
 
 ASK_TIMEOUT_MS = 1_000
 _KEY = "log_formats"
@@ -117,9 +118,9 @@ class MemberFormats:
         has deletions. This node may host none of their partitions."""
 
         async def has_deletions(peer: str) -> bool:
-            answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
-            peers.request(peer, DescribeCluster(), ASK_TIMEOUT_MS, answer.set_result)
-            view = await asyncio.shield(answer)
+            pending = PendingResult()
+            peers.request(peer, DescribeCluster(), ASK_TIMEOUT_MS, pending.reply)
+            view = await pending.future
             return isinstance(view, ClusterView) and view.value.get("has_deletions") is True
 
         others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Protocol
 
 from allsource.cluster.protocol.requests import (
     Lag,
@@ -18,7 +17,6 @@ from allsource.cluster.protocol.requests import (
     MarkState,
     ReadLag,
     ReadMark,
-    ReadRequest,
     ReadStream,
     StreamPage,
     StreamsPage,
@@ -42,14 +40,6 @@ MARKS_MAX = 2048
 measured."""
 
 
-class Submit(Protocol):
-    """The signature of `Service.submit`."""
-
-    def __call__(
-        self, request: ReadRequest, *, timeout_ms: int, forwarded: bool, reply: Callable[[object], None]
-    ) -> None: ...
-
-
 class GroupLags:
     """A periodically refreshed table of the groups' lags. `clock` is monotonic, in seconds."""
 
@@ -60,7 +50,7 @@ class GroupLags:
         self._lags: dict[str, dict[int, int]] = {}
         """By group and partition."""
 
-    def measured(self, submit: Submit, led: Collection[int]) -> dict[str, int]:
+    def measured(self, submit: Callable[..., None], led: Collection[int]) -> dict[str, int]:
         """The last known lag of each group whose stream is in a partition `led` here. Starts a refresh if
         one is due."""
         self._lags = {

@@ -1,4 +1,8 @@
-"""Awaitable requests that the node itself makes, for system streams, to which clients cannot append."""
+"""Awaitable requests, mainly those that the node itself makes for system streams.
+
+The service responds through a callback, because a future for each request would cost more than the request.
+Code that is not on the hot path awaits a `PendingResult` instead.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Protocol, TypeVar
 
-from allsource.cluster.protocol.requests import AppendRequest, ReadRequest, Request
+from allsource.cluster.protocol.requests import AppendRequest, ReadRequest, Request, Result
 from allsource.node.requests.context import Reply, Source
 from allsource.storage.model.errors import AllsourceError
 
@@ -45,20 +49,33 @@ class SubmitOwn(Protocol):
     ) -> None: ...
 
 
+class PendingResult:
+    """The outcome of one request. Pass `reply` to `submit`, and then await `result` or `future`."""
+
+    __slots__ = ("future",)
+
+    def __init__(self) -> None:
+        self.future: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
+
+    def reply(self, outcome: Result | AllsourceError) -> None:
+        """Store the outcome, unless the waiting task was cancelled."""
+        if not self.future.done():
+            self.future.set_result(outcome)
+
+    async def result(self, kind: type[_T]) -> _T:
+        """Wait for the result, which has the type `kind`. Raises the request's error."""
+        outcome = await self.future
+        if isinstance(outcome, AllsourceError):
+            raise outcome
+        assert isinstance(outcome, kind), f"expected {kind.__name__}, not {type(outcome).__name__}"
+        return outcome
+
+
 async def asked(submit: SubmitOwn, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
     """Submit a request and return its result, of type `kind`. Raises its error, within `TIMEOUT_MS`."""
-    answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-
-    def reply(result: object) -> None:
-        if not answer.done():
-            answer.set_result(result)
-
-    submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=reply, own=True)
-    result = await answer
-    if isinstance(result, AllsourceError):
-        raise result
-    assert isinstance(result, kind)
-    return result
+    pending = PendingResult()
+    submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=pending.reply, own=True)
+    return await pending.result(kind)
 
 
 def within(submit: Submit, timeout_ms: int) -> SubmitOwn:
