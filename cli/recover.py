@@ -40,8 +40,8 @@ from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
 from allsource.cluster.membership.changes import by_id, is_awaited
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, MAP_TYPE, ClusterMap
-from allsource.cluster.membership.recovery import recovered, without_copy
-from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
+from allsource.cluster.membership.recovery import recovered, without_replica
+from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.bootstrap.join_state import Bootstrap, founding_map_for
@@ -221,7 +221,7 @@ def _empty(
     """An empty replica of each partition that neither this node nor, by the map, any remaining node
     stores."""
     replica = replica_name(node_id, newest.spare_number)
-    lost = without_copy(newest, [*gone, node_id]) if gone else []
+    lost = without_replica(newest, [*gone, node_id]) if gone else []
     return [_LocalReplica(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
 
 
@@ -332,7 +332,7 @@ def _recover(storage: Storage, node_id: str, one: _LocalReplica, highest_term: i
         term, what = highest_term, "restarted the partition empty"
     why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
     if one.is_new:
-        LocalReplicas(storage, state.partition + 1).begin({state.partition: copy_of(one.replica)})
+        LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(one.replica)})
     history = history_id(os.urandom(8))
     term += MISSED_TERMS_MAX
     storage.write([forced(state, [one.replica], why, term=term, history=history, cause=CONTINUED)])

@@ -27,14 +27,14 @@ from allsource.cli.options import (
 from allsource.cli.output import display_path, echo_json, note, say, to_type
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
-from allsource.cluster.membership.recovery import highest_copy, offset_above, restored
+from allsource.cluster.membership.recovery import highest_generation, offset_above, restored
 from allsource.config.document import ConfigFault
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
-from allsource.storage.model.forced import COPY_OFFSET
+from allsource.storage.model.forced import GENERATION_OFFSET
 from allsource.storage.model.printable import pluralize, printable
 from allsource.storage.model.restore_deletions import Missing
 from allsource.storage.model.restore_point import RestorePoint
@@ -143,7 +143,7 @@ def restore(
     with ExitStack() as undo:
         if archive is None:
             restoring = undo.enter_context(Restoring(list(map(Path, checkpoints)), all_events=all_events))
-            highest, ignored = highest_copy(restoring.logs()), restoring.ignored
+            highest, ignored = highest_generation(restoring.logs()), restoring.ignored
         else:
             line = ProgressLine("restored", "positions")
             undo.callback(line.end)
@@ -156,7 +156,7 @@ def restore(
         for warning in warnings:
             note(f"warning: {warning}")
         founding, offset = founding_map(settings), offset_above(highest)
-        voters, meta = restored(founding, offset).replicas, {COPY_OFFSET: b"%d" % offset}
+        voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
         done = list(
             track(
                 restoring.run(places, settings.cluster_id, founding.replicas, voters=voters, meta=meta),

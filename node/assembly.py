@@ -72,7 +72,7 @@ from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalRepl
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member, log_ends_of
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.faults import Faults, ProtocolViolations
+from allsource.node.requests.faults import FaultLog, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.retention.peers import PeerRequests
@@ -344,7 +344,7 @@ class Parts:
             formats=self._formats,
             log_format=FORMAT_WITH_DELETIONS,
         )
-        faults = Faults(self._log, self._instruments, clock_us)
+        faults = FaultLog(self._log, self._instruments, clock_us)
         return Server(
             NativeHandler(self.participation, admission, self._user_named, faults.met),
             acceptor,

@@ -194,7 +194,7 @@ async def _run(
     return EXIT_OK
 
 
-class Node:
+class RunningNode:
     """A running node, as returned by `start_node`."""
 
     def __init__(self, parts: Parts, undo: AsyncExitStack) -> None:
@@ -233,7 +233,7 @@ async def start_node(
     obsolete: str = "",
     listen_first_s: float = 0.0,
     while_opening: Callable[[], AbstractContextManager[None]] = nullcontext,
-) -> Node:
+) -> RunningNode:
     """Start a node.
 
     `left` is called when the cluster removes this node, and `refused` when the node must stop because of
@@ -312,7 +312,7 @@ async def start_node(
             )
         if transition := transition_of(settings):
             log.warning("this node is in a transitional mode; see `allsource status`", means=transition)
-        return Node(parts, undo.pop_all())
+        return RunningNode(parts, undo.pop_all())
 
 
 def _shorten_switch_interval() -> None:

@@ -11,7 +11,7 @@ from allsource.node.checkpoints import Checkpoints
 from allsource.node.reconcile.reconciler import NEWEST, map_in
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.scavenger import Purged
-from allsource.node.requests.internal import asked
+from allsource.node.requests.internal import call
 from allsource.storage.model.errors import NoOwner, NotFound
 
 
@@ -29,7 +29,7 @@ class Scavenging:
         """Request a scavenge, and return the report."""
         member = self._serving()
         with suppress(NotFound):  # the scavenge must cover the replicas that the newest map assigns here
-            member.reconciler.heard(map_in(await asked(member.service.submit, NEWEST, StreamPage)))
+            member.reconciler.heard(map_in(await call(member.service.submit, NEWEST, StreamPage)))
         await member.scavenger.request()
         return await self.report()
 

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any
 
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.reassignment import Move
+from allsource.cluster.consensus.reassignment import Reassignment
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.cluster_map import Member as MapMember
@@ -233,7 +233,7 @@ class NodeStatus:
         voters, _, outgoing, _ = group.log.configuration
         return list(_nodes_in_order((*voters, *outgoing), wanted))
 
-    def _moves(self) -> list[Move]:
+    def _moves(self) -> list[Reassignment]:
         """The reassignments in progress for the partitions that this node leads."""
         member = self._member()
         return member.core.moves() if member is not None else []
@@ -398,7 +398,7 @@ def _listed(partitions: Iterable[int]) -> str:
     return ", ".join(map(str, partitions))
 
 
-def _move(one: Move) -> dict[str, Any]:
+def _move(one: Reassignment) -> dict[str, Any]:
     return {
         "partition": one.partition,
         "voters": list(dict.fromkeys(map(node_of, one.voters))),

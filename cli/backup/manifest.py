@@ -16,7 +16,7 @@ from hashlib import sha256
 
 import msgspec
 
-from allsource.cluster.membership.replica_names import copy_of
+from allsource.cluster.membership.replica_names import generation_of
 from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, StorageFault
 from allsource.storage.model.partition import DELETION_MARKS
@@ -169,7 +169,7 @@ def encode_segment(
         sha256(content).hexdigest(),
         first,
         end,
-        max((copy_of(name) for config in configurations for name in config.members()), default=0),
+        max((generation_of(name) for config in configurations for name in config.members()), default=0),
         max(((entry.timestamp_us, entry.index) for entry in entries if _deletes(entry)), default=(0, 0)),
         rewritten,
         rewritten_as_of if rewritten else 0,

@@ -14,7 +14,7 @@ from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
-from allsource.cluster.membership.plan import Plan, difference
+from allsource.cluster.membership.plan import ChangePlan, difference
 from allsource.config.values import written_address
 from allsource.storage.model.printable import pluralize
 
@@ -27,7 +27,7 @@ MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries")
 class Planned(NamedTuple):
     """The plan for a membership change."""
 
-    plan: Plan
+    plan: ChangePlan
     after: ClusterMap
     bytes: int
     seconds: float

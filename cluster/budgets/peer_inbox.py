@@ -23,7 +23,7 @@ SHORT_BYTES = 4 << 10
 """A read of at most this size has drained its socket, and is too little work to be worth timing."""
 
 
-class Connection(Protocol):
+class PeerConnection(Protocol):
     """The connection that the data came on."""
 
     closing: bool
@@ -47,7 +47,7 @@ class PeerInbox:
 
     __slots__ = ("_connection", "_events", "_scheduler", "_waiting")
 
-    def __init__(self, connection: Connection, scheduler: TimeSlices) -> None:
+    def __init__(self, connection: PeerConnection, scheduler: TimeSlices) -> None:
         self._connection = connection
         self._scheduler = scheduler
         self._waiting: deque[bytes] = deque()

@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from allsource.cluster.consensus.candidacy import Candidacy
 from allsource.cluster.consensus.environment import Environment
 from allsource.cluster.consensus.leadership import Leadership
-from allsource.cluster.consensus.log import LogReader, RaftLog
+from allsource.cluster.consensus.log import EntryReader, RaftLog
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
@@ -69,7 +69,7 @@ class Group:
     collects it with the `take_` methods."""
 
     def __init__(
-        self, state: PartitionState, reader: LogReader, environment: Environment, now: int, copy: int = 0
+        self, state: PartitionState, reader: EntryReader, environment: Environment, now: int, copy: int = 0
     ) -> None:
         """`copy` is the number of this node's replica."""
         self.partition = state.partition

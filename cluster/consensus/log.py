@@ -1,7 +1,7 @@
 """A partition's Raft log, as consensus sees it.
 
 Memory holds the first index of each term (a few numbers for the whole log), the newest entries, and the
-changes that the next write must store. Older entries are read through a `LogReader`. The Raft log is the
+changes that the next write must store. Older entries are read through a `EntryReader`. The Raft log is the
 event log. Scavenging only replaces entries in place, so the log can serve a follower with any lag.
 """
 
@@ -26,7 +26,7 @@ SPARE_BYTES_MAX = 2 << 10
 this replica becomes the leader. The rest is freed while it is still in the CPU cache."""
 
 
-class LogReader(Protocol):
+class EntryReader(Protocol):
     """The part of `Storage` through which consensus reads entries that are no longer in memory."""
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
@@ -47,7 +47,7 @@ class RaftLog:
     lineage: Lineage
     """Where the log was restored or recovered, by log index."""
 
-    def __init__(self, state: PartitionState, reader: LogReader) -> None:
+    def __init__(self, state: PartitionState, reader: EntryReader) -> None:
         self.partition = state.partition
         self.last_index = state.last_index
         self.last_term = state.last_term

@@ -23,7 +23,7 @@ from allsource.cluster.consensus.environment import ConsensusConfig, Environment
 from allsource.cluster.consensus.flow import SendBudget
 from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.link_health import LinkHealth, Traffic, time_for
-from allsource.cluster.consensus.log import LogReader
+from allsource.cluster.consensus.log import EntryReader
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
@@ -46,8 +46,8 @@ from allsource.cluster.consensus.messages import (
     size_of,
 )
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
-from allsource.cluster.consensus.reassignment import Move, Moves
-from allsource.cluster.consensus.syncs import LogEnd, Syncs
+from allsource.cluster.consensus.reassignment import Reassignment, Reassignments
+from allsource.cluster.consensus.syncs import StoredEnd, Syncs
 from allsource.cluster.consensus.validation import ProtocolViolation, check_echo, check_term
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
@@ -57,7 +57,7 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import PartitionState
 
-__all__ = ["ConsensusConfig", "LogReader", "MultiRaft"]
+__all__ = ["ConsensusConfig", "EntryReader", "MultiRaft"]
 
 OF_A_GROUP = (Append, AppendReply, CommitNotice, VoteReply, RequestVote, TimeoutNow)
 """`GroupMessage` as a tuple, for a faster `isinstance`, with the most frequent types first."""
@@ -75,7 +75,7 @@ class MultiRaft(Environment):
         node_id: str,
         members: tuple[str, ...],
         states: Mapping[int, PartitionState],
-        reader: LogReader,
+        reader: EntryReader,
         *,
         config: ConsensusConfig,
         replication_factor: int,
@@ -122,7 +122,7 @@ class MultiRaft(Environment):
         self._damaged: list[Damage] = []
         self.map_version = map_version
         """The version of the newest cluster map that was adopted."""
-        self._moves = Moves(node_id, partition_count)
+        self._moves = Reassignments(node_id, partition_count)
         if replicas is not None:
             self._take_map(members, replicas, map_version)
         copies = copies or {}
@@ -693,7 +693,7 @@ class MultiRaft(Environment):
             with_commit = self._beat_now or self._save_commits
             self._save_commits = False
             held: list[tuple[str, Message]] = []
-            ends: list[LogEnd] = []
+            ends: list[StoredEnd] = []
             for partition in dirty:
                 try:
                     self._collect(self.groups[partition], ready, held, ends, with_commit=with_commit)
@@ -747,7 +747,7 @@ class MultiRaft(Environment):
         group: Group,
         ready: Ready,
         held: list[tuple[str, Message]],
-        ends: list[LogEnd],
+        ends: list[StoredEnd],
         *,
         with_commit: bool,
     ) -> None:
@@ -764,7 +764,7 @@ class MultiRaft(Environment):
             ready.writes.append(write)
             if write.entries:
                 last = write.entries[-1]
-                ends.append(LogEnd(partition, last.term, last.index))
+                ends.append(StoredEnd(partition, last.term, last.index))
         if group.durable_out:
             durable, group.durable_out = group.durable_out, []
             if (write is not None and not write.may_be_lost) or self._syncs.is_awaited(partition):
@@ -881,7 +881,7 @@ class MultiRaft(Environment):
         """The timestamp of the last entry of a hosted partition."""
         return self.groups[partition].log.last_timestamp_us
 
-    def acknowledged_by(self, peer: str) -> list[LogEnd]:
+    def acknowledged_by(self, peer: str) -> list[StoredEnd]:
         """The last index that the peer has acknowledged in each partition that this node leads.
 
         The peer's log can be shorter only in a later term, if it has lost data, or if it has started a new
@@ -892,10 +892,10 @@ class MultiRaft(Environment):
         for partition, group in self.groups.items():
             progress = group.leadership.voter_at(peer) if group.leadership is not None else None
             if progress is not None and progress.match and not self.is_moving(partition):
-                ends.append(LogEnd(partition, group.term, progress.match))
+                ends.append(StoredEnd(partition, group.term, progress.match))
         return ends
 
-    def moves(self) -> list[Move]:
+    def moves(self) -> list[Reassignment]:
         """The partitions that this node leads and whose voters differ from the newest map."""
         return self._moves.in_flight(self.groups.values())
 

@@ -83,7 +83,7 @@ def _place(
     return node_of(replica) != node_of(newcomer), replica == leader, replica in ready, replica
 
 
-class CatchingUp(NamedTuple):
+class LaggingReplica(NamedTuple):
     """A replica that should vote and does not yet."""
 
     replica: str
@@ -91,7 +91,7 @@ class CatchingUp(NamedTuple):
     """The number of the leader's entries that it lacks; None if it has not been heard from."""
 
 
-class Move(NamedTuple):
+class Reassignment(NamedTuple):
     """A partition that this node leads and whose voters differ from the cluster map."""
 
     partition: int
@@ -99,7 +99,7 @@ class Move(NamedTuple):
     """The replicas that should vote, with the preferred leader first."""
     voters: tuple[str, ...]
     """The current voters; in a joint configuration, both the new and the old ones."""
-    catching_up: tuple[CatchingUp, ...]
+    catching_up: tuple[LaggingReplica, ...]
 
 
 class _Report(NamedTuple):
@@ -110,7 +110,7 @@ class _Report(NamedTuple):
     """The sender's term for each of those partitions that matches this version of the map."""
 
 
-class Moves:
+class Reassignments:
     """Drives the reassignments of one node's groups. It does nothing until a map is adopted."""
 
     def __init__(self, node_id: str, control: int) -> None:
@@ -259,7 +259,7 @@ class Moves:
                 served.add(partition)
         return sorted(at_once.union([partition for partition, progress in lagging if not progress.waits]))
 
-    def in_flight(self, groups: Iterable[Group]) -> list[Move]:
+    def in_flight(self, groups: Iterable[Group]) -> list[Reassignment]:
         """The reassignments in progress in the groups that this node leads."""
         return [self._describe(group) for group in groups if group.leadership and self.is_moving(group)]
 
@@ -268,17 +268,17 @@ class Moves:
         goal = self._goal(group)
         return bool(goal) and set(goal) != set(group.log.configuration.members())
 
-    def _describe(self, group: Group) -> Move:
+    def _describe(self, group: Group) -> Reassignment:
         assert group.leadership is not None
         voters = group.log.configuration.members()
         target = tuple(self._goal(group))
         progress, last_index = group.leadership.progress, group.log.last_index
         catching_up = tuple(
-            CatchingUp(replica, last_index - progress[replica].match if replica in progress else None)
+            LaggingReplica(replica, last_index - progress[replica].match if replica in progress else None)
             for replica in target
             if replica not in voters
         )
-        return Move(group.partition, target, voters, catching_up)
+        return Reassignment(group.partition, target, voters, catching_up)
 
     # -- on every replica
 

@@ -17,7 +17,7 @@ MEMORY_SHIFT = 3
 """The measured latency decays by an eighth after each sync."""
 
 
-class LogEnd(NativeStruct, frozen=True, gc=False):
+class StoredEnd(NativeStruct, frozen=True, gc=False):
     """The last entry of a partition's log that is known to be stored on some node."""
 
     partition: int
@@ -32,7 +32,7 @@ class Held(NativeStruct):
     written_us: int
     messages: list[tuple[str, Message]]
     """`(peer, message)`: plain tuples, as everywhere on the hot path."""
-    ends: list[LogEnd]
+    ends: list[StoredEnd]
     """How far each log is durable once the sync has returned."""
 
 
@@ -58,7 +58,7 @@ class Syncs:
             self._group_written[write.partition] = self._written
         return self._written
 
-    def hold(self, messages: list[tuple[str, Message]], ends: list[LogEnd], now: int) -> None:
+    def hold(self, messages: list[tuple[str, Message]], ends: list[StoredEnd], now: int) -> None:
         """Hold these until the newest write is durable."""
         self._held.append(Held(self._written, now, messages, ends))
 

@@ -18,7 +18,7 @@ from enum import StrEnum
 
 import msgspec
 
-from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
+from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.partition import CONTROL_STREAM as CONTROL_STREAM  # the versions' stream
 
@@ -98,11 +98,11 @@ class ClusterMap:
         return tuple(map(node_of, self.replicas[partition]))
 
     def copy_at(self, partition: int, node: str) -> int | None:
-        """The number of the replica that the node should host (`replica_names.copy_of`); None if it should
-        host none."""
+        """The number of the replica that the node should host (`replica_names.generation_of`); None if it
+        should host none."""
         for replica in self.replicas[partition]:
             if node_of(replica) == node:
-                return copy_of(replica)
+                return generation_of(replica)
         return None
 
     def copy_to_begin(self, named: int, kept: int | None) -> int:

@@ -16,7 +16,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Verdict(Enum):
+class ErasureStep(Enum):
     """What to do next with a copy that serves nothing."""
 
     KEEP = auto()
@@ -46,15 +46,15 @@ class Evidence(NamedTuple):
     """Whether all events of the partition have just been read from the other copies."""
 
 
-def decide(evidence: Evidence) -> Verdict:
+def decide(evidence: Evidence) -> ErasureStep:
     """Apply the rule."""
     if evidence.leader not in evidence.healthy:
-        return Verdict.KEEP
+        return ErasureStep.KEEP
     if evidence.is_named:
         # A replica that is down may return. Another damaged one does not, and would wait for this one.
         if not (evidence.wanted & evidence.healthy and evidence.wanted <= evidence.up):
-            return Verdict.KEEP
-        return Verdict.RENEW if evidence.was_read else Verdict.READ
+            return ErasureStep.KEEP
+        return ErasureStep.RENEW if evidence.was_read else ErasureStep.READ
     if evidence.was_read or len(evidence.successors & evidence.healthy) >= 2:
-        return Verdict.ERASE
-    return Verdict.READ
+        return ErasureStep.ERASE
+    return ErasureStep.READ

@@ -25,7 +25,7 @@ class Move(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ChangePlan:
     """The difference between two maps."""
 
     joins: tuple[str, ...]
@@ -57,12 +57,12 @@ class Plan:
         return max(sent.values(), default=0)
 
 
-def difference(before: ClusterMap, after: ClusterMap) -> Plan:
+def difference(before: ClusterMap, after: ClusterMap) -> ChangePlan:
     """What `after` changes."""
     staying, stayed = _staying(after), _staying(before)
     nodes = [member.id for member in after.members]
     nodes += [member.id for member in before.members if member.id not in nodes]
-    return Plan(
+    return ChangePlan(
         joins=tuple(node for node in nodes if node in staying and node not in stayed),
         leaves=tuple(node for node in nodes if node in stayed and node not in staying),
         moves=tuple(move for p in range(before.partitions) for move in _moves(before, after, p)),

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from allsource.cluster.membership.changes import is_awaited, lose
 from allsource.cluster.membership.cluster_map import NUMBERS_PER_OFFSET, ClusterMap
-from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
+from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
 from allsource.storage.model.log import PartitionState
 
 MISSED_VERSIONS_MAX = 1_000
@@ -22,10 +22,10 @@ and accept only a higher version."""
 _RANDOM_OFFSETS = 1 << 20
 
 
-def highest_copy(logs: Iterable[PartitionState]) -> int:
+def highest_generation(logs: Iterable[PartitionState]) -> int:
     """The highest replica number in any configuration of these logs."""
     configurations = (item.configuration for log in logs for item in log.configurations)
-    return max((copy_of(name) for item in configurations for name in item.members()), default=0)
+    return max((generation_of(name) for item in configurations for name in item.members()), default=0)
 
 
 def offset_above(number: int) -> int:
@@ -54,7 +54,7 @@ def recovered(now: ClusterMap, lost: Collection[str], entropy: int) -> ClusterMa
     return replace(newest, version=newest.version + MISSED_VERSIONS_MAX)
 
 
-def without_copy(now: ClusterMap, gone: Collection[str]) -> list[int]:
+def without_replica(now: ClusterMap, gone: Collection[str]) -> list[int]:
     """The partitions of events that the map gives to none but these nodes."""
     return [p for p in range(now.partitions) if all(node in gone for node in now.nodes_of(p))]
 
@@ -64,5 +64,5 @@ def above_logs(now: ClusterMap, highest: int) -> ClusterMap:
     log contains. Release 0.2 leaves such maps: it restores without an offset, and drops the field."""
     if now.copy_offset or highest <= now.version:
         return now
-    named = (copy_of(name) for row in now.replicas for name in row)
+    named = (generation_of(name) for row in now.replicas for name in row)
     return replace(now, copy_offset=offset_above(max(highest, *named)))

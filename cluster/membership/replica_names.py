@@ -28,6 +28,6 @@ def node_of(replica: str) -> str:
     return replica.partition(_BEGAN)[0]
 
 
-def copy_of(replica: str) -> int:
+def generation_of(replica: str) -> int:
     """The replica's number; 0 for a founder's replica in a new cluster."""
     return int(replica.partition(_BEGAN)[2] or 0)

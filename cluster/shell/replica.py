@@ -64,7 +64,7 @@ class Links(Protocol):
         """Close the connections to the peer and dial again. A dial in progress is not affected."""
 
 
-class Syncs(Protocol):
+class SyncRequests(Protocol):
     """The part of `SyncThread` that a replica uses."""
 
     def request(self, number: int) -> None: ...
@@ -120,7 +120,7 @@ class Replica:
         *,
         clock: Callable[[], int],
         suspicion_us: int,
-        syncs: Syncs | None,
+        syncs: SyncRequests | None,
         wall_us: Callable[[], int] = lambda: 0,
     ) -> None:
         """`states`: each partition's state when the storage was opened. `syncs`: None if a sync is as fast

@@ -43,7 +43,7 @@ from allsource.cluster.budgets.rate import TokenBucket
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
 from allsource.node.observe.audit import DONE, KINDS
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.concurrency.background import keep_running
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, NoOwner, OutcomeUnknown, Unavailable
@@ -115,7 +115,7 @@ class AuditTrail:
     def __init__(
         self,
         node_id: str,
-        submit: Callable[[], SubmitOwn | None],
+        submit: Callable[[], SubmitSystem | None],
         log: FilteringBoundLogger,
         *,
         steady_us: Callable[[], int],
@@ -231,7 +231,7 @@ class AuditTrail:
         submit = self._submit()
         if submit is None:
             raise NoOwner("this node has not joined the cluster yet")
-        await asked(submit, request, AppendResult)
+        await call(submit, request, AppendResult)
 
     def _warn_of_delay(self, since_us: int, error: AllsourceError) -> None:
         if self._steady_us() - since_us >= WARN_AFTER_US and self._held_up.holds():

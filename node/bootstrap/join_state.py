@@ -65,11 +65,11 @@ from allsource.cluster.protocol.incarnations import (
     check_replica,
 )
 from allsource.config.schema import Settings
-from allsource.node.reconcile.local_replicas import founding_copies
+from allsource.node.reconcile.local_replicas import founding_replicas
 from allsource.storage.interface import Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import DiskFull, StorageFault
-from allsource.storage.model.forced import COPY_OFFSET, RESTORED
+from allsource.storage.model.forced import GENERATION_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
 
 _FORMED = "formed"
@@ -126,7 +126,7 @@ class Bootstrap:
         self._meta = meta
         self._node_id = node_id
         self._replica_id = replica_id
-        if offset := meta.get_meta(COPY_OFFSET):
+        if offset := meta.get_meta(GENERATION_OFFSET):
             founding = restored(founding, int(offset))
         stored = meta.get_meta(MAP_KEY)
         self.map = founding if stored is None else ClusterMap.decode(stored)
@@ -351,8 +351,8 @@ class Bootstrap:
                 _FOUNDING: founding.encode(),
                 FOUNDING_ID: founding_id(founding).encode(),
                 MAP_KEY: founding.encode(),
-                **founding_copies(kept, founding.copy_offset),
-                **founding_copies([founding.control]),
+                **founding_replicas(kept, founding.copy_offset),
+                **founding_replicas([founding.control]),
             }
         )
         self._is_formed = self._is_founder = True

@@ -27,7 +27,7 @@ MEMBERS_MAX = 1024
 GROUPS_MAX = 4096
 
 
-class Assignment(NamedTuple):
+class MemberAssignment(NamedTuple):
     """The response to a member's heartbeat."""
 
     partitions: tuple[int, ...]
@@ -101,7 +101,7 @@ class GroupCoordinator:
         behind: int = 0,
         leaves: bool = False,
         is_paused: bool = False,
-    ) -> Assignment:
+    ) -> MemberAssignment:
         """Handle a member's heartbeat, and return its assignment.
 
         `behind` is the member's lag in positions. With `leaves`, it takes no new partitions, and is removed
@@ -134,7 +134,7 @@ class GroupCoordinator:
         ]
         self._holders |= dict.fromkeys(share, name)
         member.assigned = frozenset(share)
-        return Assignment(tuple(share), self._all_holders())
+        return MemberAssignment(tuple(share), self._all_holders())
 
     def has_room_for(self, name: str) -> bool:
         """Whether this member is known, or the group can take another."""
@@ -154,10 +154,10 @@ class GroupCoordinator:
         living = [member for member in self._members.values() if not _is_silent(member, now)]
         return GroupMetrics(len(living), sum(member.behind for member in living))
 
-    def observe(self, now: int) -> Assignment:
+    def observe(self, now: int) -> MemberAssignment:
         """The current holders, for a caller that is not a member."""
         silent = {name for name, member in self._members.items() if _is_silent(member, now)}
-        return Assignment((), tuple([held for held in self._all_holders() if held[1] not in silent]))
+        return MemberAssignment((), tuple([held for held in self._all_holders() if held[1] not in silent]))
 
     def _all_holders(self) -> tuple[tuple[int, str], ...]:
         return tuple(sorted(self._holders.items()))

@@ -28,7 +28,7 @@ from allsource.cluster.membership.cluster_map import (
     Member,
     MemberState,
 )
-from allsource.cluster.membership.erasure import Evidence, Verdict, decide
+from allsource.cluster.membership.erasure import ErasureStep, Evidence, decide
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
@@ -42,7 +42,7 @@ from allsource.cluster.protocol.requests import (
     read_from,
 )
 from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
-from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -83,7 +83,7 @@ class Controller:
 
     def __init__(
         self,
-        submit: SubmitOwn,
+        submit: SubmitSystem,
         reconciler: Reconciler,
         groups: MultiRaft,
         living: Callable[[], Collection[str]],
@@ -173,7 +173,7 @@ class Controller:
         partitions = range(self.map.partitions)
         try:  # each linearizable read needs a quorum
             await asyncio.gather(
-                *[asked(self._submit, ReadMark(p, _ANY_MARK), MarkState) for p in partitions]
+                *[call(self._submit, ReadMark(p, _ANY_MARK), MarkState) for p in partitions]
             )
         except AllsourceError as error:
             raise InvalidRequest(
@@ -183,7 +183,7 @@ class Controller:
 
     async def _newest(self) -> ClusterMap:
         try:
-            page = await asked(self._submit, NEWEST, StreamPage)
+            page = await call(self._submit, NEWEST, StreamPage)
         except NotFound:  # the map is still the founding one, which every founder has
             return self._reconciler.map
         newest = map_in(page)
@@ -194,7 +194,7 @@ class Controller:
         assert changed.version == expected + 1, "a change makes the next version"
         event = NewEvent(MAP_TYPE, changed.encode())
         part = AppendPart(CONTROL_STREAM, expected, pack_events([event], compress=False))
-        await asked(self._submit, AppendRequest((part,)), AppendResult)
+        await call(self._submit, AppendRequest((part,)), AppendResult)
 
     # -- automatic steps
 
@@ -261,7 +261,7 @@ class Eraser:
         reconciler: Reconciler,
         peers: MultiRaft,
         living: Callable[[], Collection[str]],
-        submit: SubmitOwn,
+        submit: SubmitSystem,
         change: Callable[[Callable[[ClusterMap], ClusterMap]], Awaitable[ClusterMap]],
         bytes_per_s: int,
         log: FilteringBoundLogger,
@@ -282,9 +282,9 @@ class Eraser:
         """Erase what may be erased, in one write, and start the reads that are due."""
         verdicts = {partition: self._verdict(partition) for partition in self._reconciler.unused()}
         self._reconciler.erase(
-            [partition for partition in verdicts if verdicts[partition] is Verdict.ERASE]
+            [partition for partition in verdicts if verdicts[partition] is ErasureStep.ERASE]
         )
-        unread = [partition for partition in verdicts if verdicts[partition] is Verdict.READ]
+        unread = [partition for partition in verdicts if verdicts[partition] is ErasureStep.READ]
         if unread and (self.reading is None or self.reading.done()):
             self.reading = asyncio.create_task(self._verify_all(unread), name="verify other replicas")
 
@@ -293,11 +293,11 @@ class Eraser:
         if self.reading is not None:
             self.reading.cancel()
 
-    def _verdict(self, partition: int, *, was_read: bool = False) -> Verdict:
+    def _verdict(self, partition: int, *, was_read: bool = False) -> ErasureStep:
         reconciler, me = self._reconciler, self._node_id
         successors = reconciler.unused().get(partition)
         if successors is None:
-            return Verdict.KEEP
+            return ErasureStep.KEEP
         up = set(self._living()) - {me}
         return decide(
             Evidence(
@@ -324,20 +324,24 @@ class Eraser:
 
     async def _verify_and_erase(self, partition: int) -> None:
         copy = self._reconciler.copy_of(partition)
-        if copy is None or self._verdict(partition) is not Verdict.READ:
+        if copy is None or self._verdict(partition) is not ErasureStep.READ:
             return
         await self._read_all(partition)
 
-        def verdict() -> Verdict:
+        def verdict() -> ErasureStep:
             """The read counts only for the replica that was unused when the read began."""
             return self._verdict(partition, was_read=self._reconciler.copy_of(partition) == copy)
 
         def renew(now: ClusterMap) -> ClusterMap:
-            return changes.renew(now, partition, self._node_id, copy) if verdict() is Verdict.RENEW else now
+            return (
+                changes.renew(now, partition, self._node_id, copy)
+                if verdict() is ErasureStep.RENEW
+                else now
+            )
 
-        if verdict() is Verdict.RENEW:
+        if verdict() is ErasureStep.RENEW:
             await self._change(renew)
-        if verdict() is Verdict.ERASE:
+        if verdict() is ErasureStep.ERASE:
             self._reconciler.erase([partition])
 
     async def _read_all(self, partition: int) -> None:
@@ -356,10 +360,10 @@ class Eraser:
             page: PartitionPage | StreamPage
             try:
                 if isinstance(read, ReadPartition):
-                    page = await asked(self._submit, read_from(read, number), PartitionPage)
+                    page = await call(self._submit, read_from(read, number), PartitionPage)
                     newest = page.last_position
                 else:
-                    page = await asked(self._submit, read_from(read, number), StreamPage)
+                    page = await call(self._submit, read_from(read, number), StreamPage)
                     newest = page.current_version
             except Overloaded:
                 await asyncio.sleep(OVERLOADED_PAUSE_S)

@@ -18,7 +18,7 @@ _DAMAGED = "damaged/"
 _NONE = b"-"
 
 
-def founding_copies(partitions: Iterable[int], number: int = 0) -> dict[str, bytes]:
+def founding_replicas(partitions: Iterable[int], number: int = 0) -> dict[str, bytes]:
     """The metadata, for `put_meta`, that records a founder's replicas. Their `number` is 0 unless they were
     restored."""
     return {f"{_COPY}{partition}": b"%d" % number for partition in partitions}

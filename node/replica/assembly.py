@@ -15,7 +15,7 @@ from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.founding import founding_id
-from allsource.cluster.membership.recovery import highest_copy
+from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Links
@@ -33,7 +33,7 @@ from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Po
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.faults import Faults
+from allsource.node.requests.faults import FaultLog
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
@@ -181,7 +181,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         context.node_id,
         context.loop,
         log,
-        highest_copy(state for partition, state in states.items() if partition != present.control),
+        highest_generation(state for partition, state in states.items() if partition != present.control),
         read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
         locate=map_store.locate,
     )
@@ -327,7 +327,7 @@ def _build_requests(
     """Build the request paths: routing, writes and reads."""
     settings, instruments, clocks = context.settings, context.instruments, context.clocks
     replica, core = driver.replica, driver.replica.core
-    faults = Faults(context.log, instruments, clocks.steady)
+    faults = FaultLog(context.log, instruments, clocks.steady)
     router = RequestRouter(
         core.registry,
         context.node_id,

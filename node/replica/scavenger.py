@@ -29,12 +29,12 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.cluster.shell.replica import Replica
 from allsource.config.schema import ScavengeSettings
-from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotFound, Overloaded
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.model.priority import Priority
-from allsource.storage.model.scavenge import Scavenge, Store, progress_of, rewritten_as_of
+from allsource.storage.model.scavenge import Scavenge, ScavengeStore, progress_of, rewritten_as_of
 
 ROUND_S = 2.0
 AFTER_FAILURE_S = 30.0
@@ -122,7 +122,7 @@ class CutGuard:
     """
 
     def __init__(
-        self, store: Store, commits: Callable[[], Mapping[int, int]], steady_us: Callable[[], int]
+        self, store: ScavengeStore, commits: Callable[[], Mapping[int, int]], steady_us: Callable[[], int]
     ) -> None:
         """`commits` returns the commit index of each partition."""
         self._store = store
@@ -176,7 +176,7 @@ class Scavenger:
         kept: Mapping[int, int],
         settings: ScavengeSettings,
         *,
-        submit: SubmitOwn,
+        submit: SubmitSystem,
         quarantine: Callable[[int, Corrupt], None],
         refusal: Callable[[], AllsourceError | None],
         apply_policies: Callable[[], Awaitable[None]],
@@ -387,7 +387,7 @@ class Scavenger:
         """The version of the partition's newest deletion record, or why it is unknown."""
         read = ReadStream(deletions_stream(partition, len(self._partitions)), limit=1)
         try:
-            return (await asked(self._submit, read, StreamPage)).current_version
+            return (await call(self._submit, read, StreamPage)).current_version
         except NotFound:
             return 0
         except AllsourceError as error:

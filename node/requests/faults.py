@@ -18,14 +18,14 @@ from allsource.node.observe.log_backoff import Throttle
 from allsource.storage.model.errors import AllsourceError
 
 OnFault = Callable[[Exception], AllsourceError]
-"""The type of `Faults.met`."""
+"""The type of `FaultLog.met`."""
 
 EVERY_US = 1_000_000
 VIOLATION_EVERY_US = 10_000_000
 _SHOWN_CHARS = 200
 
 
-class Faults:
+class FaultLog:
     """Counts and logs internal errors. `now_us` is a monotonic clock in microseconds."""
 
     def __init__(

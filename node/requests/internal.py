@@ -35,7 +35,7 @@ class Submit(Protocol):
     ) -> None: ...
 
 
-class SubmitOwn(Protocol):
+class SubmitSystem(Protocol):
     """`Service.submit`, as called for system streams."""
 
     def __call__(
@@ -71,15 +71,15 @@ class PendingResult:
         return outcome
 
 
-async def asked(submit: SubmitOwn, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
+async def call(submit: SubmitSystem, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
     """Submit a request and return its result, of type `kind`. Raises its error, within `TIMEOUT_MS`."""
     pending = PendingResult()
     submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=pending.reply, own=True)
     return await pending.result(kind)
 
 
-def within(submit: Submit, timeout_ms: int) -> SubmitOwn:
-    """Adapt a listener's `submit` to `asked`, with the caller's timeout and without `own`."""
+def within(submit: Submit, timeout_ms: int) -> SubmitSystem:
+    """Adapt a listener's `submit` to `call`, with the caller's timeout and without `own`."""
     limit_ms = timeout_ms
 
     def timed(
@@ -90,7 +90,7 @@ def within(submit: Submit, timeout_ms: int) -> SubmitOwn:
     return timed
 
 
-async def together(requests: Iterable[Awaitable[_T]]) -> list[_T]:
+async def gather_all(requests: Iterable[Awaitable[_T]]) -> list[_T]:
     """Await the requests concurrently. Raises the first error, but only when all of them have ended."""
     results = []
     for outcome in await asyncio.gather(*requests, return_exceptions=True):

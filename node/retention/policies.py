@@ -17,7 +17,7 @@ from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
-from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.node.requests.internal import SubmitSystem, call
 from allsource.storage.model.append import AppendPart, policies_set_by
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import AllsourceError, NotFound, WrongExpectedVersion
@@ -33,10 +33,10 @@ from allsource.storage.model.retention import (
 )
 
 
-async def read_policies(submit: SubmitOwn, version: int = 0) -> StoredPolicies:
+async def read_policies(submit: SubmitSystem, version: int = 0) -> StoredPolicies:
     """The policies, by a linearizable read: the newest, or those up to `version`."""
     try:
-        page = await asked(submit, ReadStream(POLICY_STREAM, version, 1, forward=False), StreamPage)
+        page = await call(submit, ReadStream(POLICY_STREAM, version, 1, forward=False), StreamPage)
     except NotFound:
         return StoredPolicies()
     events = page.events()
@@ -62,7 +62,7 @@ def authorize(user: User, prefixes: list[str]) -> None:
 
 
 async def change_policies(
-    submit: SubmitOwn, audit: Audit, user: User, address: str, request: AppendRequest
+    submit: SubmitSystem, audit: Audit, user: User, address: str, request: AppendRequest
 ) -> AppendResult:
     """Authorize, store and audit an untrusted append to the stream of policies."""
     what = "set retention policies"
@@ -84,7 +84,7 @@ async def change_policies(
 
 
 async def _store(
-    submit: SubmitOwn, user: User, new: Policies, event_id: bytes, expected: int, *, resumes: bool
+    submit: SubmitSystem, user: User, new: Policies, event_id: bytes, expected: int, *, resumes: bool
 ) -> tuple[AppendResult, list[str]]:
     while True:
         old = await read_policies(submit, max(expected, 0)) if expected else StoredPolicies()
@@ -95,7 +95,7 @@ async def _store(
         chunks = policy_chunks(new, event_id, RESUMED if resumes else SUSPENDED if old.suspended else b"")
         try:
             request = AppendRequest((AppendPart(POLICY_STREAM, old.version, chunks),))
-            return await asked(submit, request, AppendResult), prefixes
+            return await call(submit, request, AppendResult), prefixes
         except WrongExpectedVersion:
             if expected != ANY:
                 raise
@@ -109,7 +109,7 @@ class NativeChanges:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(
-        self, submit: SubmitOwn, user: User, address: str, request: AppendRequest, reply: Reply
+        self, submit: SubmitSystem, user: User, address: str, request: AppendRequest, reply: Reply
     ) -> None:
         """Start a change, and pass its outcome to `reply`."""
 

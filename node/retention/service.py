@@ -31,7 +31,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.shell.replica import Replica
 from allsource.node.observe.log_backoff import LogBackoff
-from allsource.node.requests.internal import SubmitOwn, asked, together
+from allsource.node.requests.internal import SubmitSystem, call, gather_all
 from allsource.node.retention.policies import read_policies
 from allsource.storage.interface import Storage
 from allsource.storage.model.append import deletion_request
@@ -53,8 +53,8 @@ from allsource.storage.model.groups import (
 from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
-from allsource.storage.model.retention_plan import Expired, GroupPosition, Planner, policies_at
-from allsource.storage.model.retention_sizes import Log
+from allsource.storage.model.retention_plan import Expired, GroupPosition, RetentionPlanner, policies_at
+from allsource.storage.model.retention_sizes import RetentionLog
 from allsource.storage.subscriptions.group_records import apply_link, parked_event
 
 LOOK_US = 500_000
@@ -99,26 +99,28 @@ class Effect(NamedTuple):
         return Effect(self.prefix, *map(int.__add__, self[1:], other[1:]))
 
 
-async def existing_groups(submit: SubmitOwn, partitions: int) -> list[str]:
+async def existing_groups(submit: SubmitSystem, partitions: int) -> list[str]:
     """The names of all groups, by linearizable reads. Raises `Unavailable` if a partition is."""
 
     async def in_partition(partition: int) -> list[str]:
         names, request = [], ListStreams(partition, GROUPS, limit=500)
         while True:
-            page = await asked(submit, request, StreamsPage)
+            page = await call(submit, request, StreamsPage)
             for info in page.streams:
                 if name := group_of_stream(info.stream):
-                    newest = await asked(submit, ReadStream(info.stream, 0, 1, forward=False), StreamPage)
+                    newest = await call(submit, ReadStream(info.stream, 0, 1, forward=False), StreamPage)
                     if any(group_exists(event.type) for event in newest.events()):
                         names.append(name)
             if not page.next_after:
                 return names
             request = request._replace(after=page.next_after)
 
-    return sorted(name for names in await together(map(in_partition, range(partitions))) for name in names)
+    return sorted(
+        name for names in await gather_all(map(in_partition, range(partitions))) for name in names
+    )
 
 
-class GroupProgress:
+class GroupPositions:
     """Reads the groups' progress from a node's log. It reads each link to a parked event only once.
 
     A group exists until it is deleted, with or without members. Each claim of a partition records the
@@ -127,7 +129,7 @@ class GroupProgress:
     0.2.
     """
 
-    def __init__(self, store: Log) -> None:
+    def __init__(self, store: RetentionLog) -> None:
         self._store = store
         self._parked: dict[int, dict[str, _Parked]] = {}
 
@@ -168,7 +170,7 @@ class GroupProgress:
 class _Parked:
     """One group's parked events in one partition."""
 
-    def __init__(self, store: Log, partition: int, group: str) -> None:
+    def __init__(self, store: RetentionLog, partition: int, group: str) -> None:
         self.versions: dict[str, list[int]] = {}
         """As in `GroupPosition.parked`."""
         self._store = store
@@ -218,8 +220,8 @@ class _Parked:
 class _Round(NamedTuple):
     """One run of a planner."""
 
-    planner: Planner
-    progress: GroupProgress
+    planner: RetentionPlanner
+    progress: GroupPositions
     hosted: Mapping[int, object]
     """The Raft groups whose logs it reads."""
     names: Sequence[str]
@@ -236,7 +238,7 @@ class Retention:
         storage: Storage,
         replica: Replica,
         hosted: Mapping[int, object],
-        submit: SubmitOwn,
+        submit: SubmitSystem,
         *,
         refusal: Callable[[], AllsourceError | None],
         steady_us: Callable[[], int],
@@ -257,7 +259,7 @@ class Retention:
         self._timestamp_us = timestamp_us
         self._log = log
         self._failures = LogBackoff(steady_us)
-        self._last = _Round(Planner(storage, ()), GroupProgress(storage), {}, (), {})
+        self._last = _Round(RetentionPlanner(storage, ()), GroupPositions(storage), {}, (), {})
         """The newest round, whose caches the next one uses."""
         self._lock = asyncio.Lock()
         self._is_awaited = 0
@@ -308,7 +310,9 @@ class Retention:
         partition of which this node has a current replica."""
         names = await self._groups_for(policies)
         hosted = await self._current(self._data_groups(), names)
-        run = _Round(Planner(self._storage, policies), GroupProgress(self._storage), hosted, names, {})
+        run = _Round(
+            RetentionPlanner(self._storage, policies), GroupPositions(self._storage), hosted, names, {}
+        )
         effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
         async with aclosing(self._plan(run, self._timestamp_us, hosted, exact=True)) as plan:
             async for expired in plan:
@@ -374,7 +378,7 @@ class Retention:
         planner, progress = self._last.planner, self._last.progress
         is_new = policies != planner.policies
         if is_new or not self._still_hosts(self._last.hosted):
-            planner, progress = Planner(self._storage, policies), GroupProgress(self._storage)
+            planner, progress = RetentionPlanner(self._storage, policies), GroupPositions(self._storage)
         self._last = run = _Round(planner, progress, hosted, names, {})
         # Followers plan too if a group can hold events back, so that every node's status names the group.
         partitions = [p for p in hosted if names or self._replica.is_leader(p)]
@@ -408,10 +412,10 @@ class Retention:
             ):
                 return
             command, partitions = truncation(expired.stream, expired.before), self._storage.partition_count
-            await asked(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
+            await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
             self.deleted_events += expired.events
 
-        await together(map(truncate, batch))
+        await gather_all(map(truncate, batch))
         batch.clear()
         return True
 
@@ -425,9 +429,9 @@ class Retention:
 
         async def is_current(partition: int) -> bool:
             try:
-                page = await asked(self._submit, ReadPartition(partition, NUMBER_MAX, 1), PartitionPage)
+                page = await call(self._submit, ReadPartition(partition, NUMBER_MAX, 1), PartitionPage)
                 marks = [
-                    await asked(self._submit, ReadMark(partition, mark_of_group(name)), MarkState)
+                    await call(self._submit, ReadMark(partition, mark_of_group(name)), MarkState)
                     for name in names
                 ]
             except Unavailable:
@@ -441,7 +445,7 @@ class Retention:
                 await asyncio.sleep(SLICE_PAUSE_S)
             return False
 
-        results = await together(map(is_current, hosted))
+        results = await gather_all(map(is_current, hosted))
         return {partition: hosted[partition] for partition, ok in zip(hosted, results, strict=True) if ok}
 
     async def _plan(

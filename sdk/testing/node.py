@@ -29,7 +29,7 @@ from allsource.storage.platform import require_posix
 from allsource.testing.faults import Faults
 
 if TYPE_CHECKING:
-    from allsource.node.daemon import Node
+    from allsource.node.daemon import RunningNode
 
 _ID = "test"
 _DELAY_S_MAX = 60.0
@@ -51,7 +51,7 @@ class MemoryNode:
         self._partitions = partitions
         self._users_file = str(users_file)
         self._thread = LoopThread()
-        self._node: Node | None = None
+        self._node: RunningNode | None = None
         self._faults = Faults()
         self._away = 0
         """The number of open `away` blocks."""

@@ -13,7 +13,7 @@ from allsource.storage.embedded.scavenging import Run
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import ScavengeResult
 from allsource.storage.model.deletions import Deletion
-from allsource.storage.model.retention_plan import Planner, policies_at
+from allsource.storage.model.retention_plan import RetentionPlanner, policies_at
 from allsource.storage.model.scavenge import Scavenge
 
 PURGE_INTERVAL_S = 7 * 86_400
@@ -41,7 +41,7 @@ class LogScavenging:
 
     def __init__(self, host: Host) -> None:
         self._host = host
-        self._planner: Planner | None = None
+        self._planner: RetentionPlanner | None = None
         self._purging: asyncio.Future[None] | None = None
         """The newest purge. Its thread outlives a caller that is cancelled."""
 
@@ -72,7 +72,7 @@ class LogScavenging:
     async def _expire(self, storage: Storage, run: Run) -> int:
         """Apply the retention policies, and return how many events they deleted."""
         if self._planner is None or self._planner.policies != run.policies:
-            self._planner = Planner(storage, run.policies)
+            self._planner = RetentionPlanner(storage, run.policies)
         bounds = {one: await self._host.durable_end(one) for one in range(storage.partition_count)}
         steps = self._planner.round(run.now_us, bounds, exact=run.is_thorough)
         due: list[tuple[Deletion, int]] = []

@@ -294,7 +294,7 @@ def record_in(chunk: Chunk) -> tuple[Deletion, DeletionState]:
     return record_of(data, metadata)
 
 
-class Records(Protocol):
+class DeletionLookup(Protocol):
     """The part of `Storage` in which deletion records are looked up."""
 
     @property
@@ -311,7 +311,7 @@ class Records(Protocol):
 
 
 def state_at(
-    store: Records, partition: int, stream: str, bound: int = NUMBER_MAX
+    store: DeletionLookup, partition: int, stream: str, bound: int = NUMBER_MAX
 ) -> tuple[DeletionState, int]:
     """A stream's state as of log index `bound`, and the index of its record (0 if there is none). Raises
     `Corrupt`."""
@@ -322,7 +322,7 @@ def state_at(
     return record_in(entry.content(mark.ordinal)[0][0])[1], mark.index
 
 
-def head_of(store: Records, partition: int, stream: str) -> tuple[int, int]:
+def head_of(store: DeletionLookup, partition: int, stream: str) -> tuple[int, int]:
     """`append.Log.head` for everything in the store, committed or not. Raises `Corrupt`."""
     head = store.head(partition, stream)
     if head is None:
@@ -336,7 +336,7 @@ def head_of(store: Records, partition: int, stream: str) -> tuple[int, int]:
 class DeletionView:
     """The cached states of a partition's streams as of the committed log index `bound`."""
 
-    def __init__(self, store: Records, partition: int, bound: int) -> None:
+    def __init__(self, store: DeletionLookup, partition: int, bound: int) -> None:
         self.bound = bound
         self._store = store
         self._partition = partition
@@ -354,7 +354,7 @@ class DeletionView:
 class DeletionViews:
     """Supplies views to readers, and reuses a partition's view until its next deletion."""
 
-    def __init__(self, store: Records) -> None:
+    def __init__(self, store: DeletionLookup) -> None:
         self._store = store
         self._views: dict[int, DeletionView] = {}
 

@@ -31,7 +31,7 @@ kept until the node has logged it."""
 RESTORED = "restored"
 """A key of `Storage.put_meta`, in a restored data directory: a digest of what the whole cluster was
 restored from. The initial members compare it before any of them votes."""
-COPY_OFFSET = "copy-offset"
+GENERATION_OFFSET = "copy-offset"
 """A key of `Storage.put_meta`, in a restored data directory: the number, in decimal, of the initial
 members' replicas. It is above every replica number in the restored logs."""
 

@@ -71,7 +71,7 @@ def definition_in(events: Iterable[Event]) -> Definition:
     return Definition()
 
 
-class Verdict(NamedTuple):
+class FilterDecision(NamedTuple):
     """What a member does about the stored definition."""
 
     action: Literal["work", "wait", "conflict", "superseded"]
@@ -86,20 +86,22 @@ Activity = Literal["busy", "vacant", "unknown"]
 
 def decide_filter(
     stored: Definition, member: str, wanted: GroupFilter, others: Activity, *, is_waiting: bool
-) -> Verdict:
+) -> FilterDecision:
     """`is_waiting`: the member has met a wider filter, whose members may still be at work."""
     current = stored.filter
     if current is None:
         must_wait = is_waiting and others != "vacant"
-        return Verdict("wait") if must_wait else Verdict("work", Definition(member, wanted))
+        return FilterDecision("wait") if must_wait else FilterDecision("work", Definition(member, wanted))
     if wanted.covers(current):
         if current.covers(wanted):
-            return Verdict("work")
-        return Verdict("work", Definition(member, wanted, (*stored.widened_from, current)[-WIDENINGS_MAX:]))
+            return FilterDecision("work")
+        return FilterDecision(
+            "work", Definition(member, wanted, (*stored.widened_from, current)[-WIDENINGS_MAX:])
+        )
     if others == "busy" and not current.covers(wanted):
-        return Verdict("conflict")
+        return FilterDecision("conflict")
     if others != "vacant":
-        return Verdict("wait")
+        return FilterDecision("wait")
     if any(wanted.covers(old) and old.covers(wanted) for old in stored.widened_from):
-        return Verdict("superseded")
-    return Verdict("work", Definition(member, wanted))
+        return FilterDecision("superseded")
+    return FilterDecision("work", Definition(member, wanted))

@@ -107,7 +107,7 @@ class PartitionWrite(NativeStruct):
 
 
 def progress_key(partition: int) -> str:
-    """The metadata key of a partition's `scavenge.Progress`. Dropping the partition removes it."""
+    """The metadata key of a partition's `scavenge.ScavengeProgress`. Dropping the partition removes it."""
     return f"scavenged/{partition}"
 
 

@@ -36,7 +36,7 @@ class LogSummary(NamedTuple):
     voters: int
 
 
-class Source(NamedTuple):
+class RestoreSource(NamedTuple):
     """One checkpoint."""
 
     node: str
@@ -66,7 +66,9 @@ class RestorePoint(NamedTuple):
     """Consumer groups return to this time. None: they keep their positions."""
 
 
-def choose_restore_point(sources: Sequence[Source], partitions: int, *, all_events: bool) -> RestorePoint:
+def choose_restore_point(
+    sources: Sequence[RestoreSource], partitions: int, *, all_events: bool
+) -> RestorePoint:
     """The newest cut of the newest backup, if it is usable and `all_events` is not set; else the longest
     logs. Each partition must be in at least one source."""
     longest = tuple(
@@ -102,18 +104,18 @@ def choose_restore_point(sources: Sequence[Source], partitions: int, *, all_even
     return RestorePoint(longest, no_cut, _horizon(sources, longest))
 
 
-def _exceeds(source: Source, cut: Sequence[int]) -> bool:
+def _exceeds(source: RestoreSource, cut: Sequence[int]) -> bool:
     return any(log.commit > cut[partition] for partition, log in source.logs.items())
 
 
-def _horizon(sources: Sequence[Source], ends: Sequence[int]) -> int | None:
+def _horizon(sources: Sequence[RestoreSource], ends: Sequence[int]) -> int | None:
     """None if nothing was written after the time up to which all logs are complete."""
     complete_us = min(_complete_until(sources, partition, end) for partition, end in enumerate(ends))
     newest_us = max(log.commit_us for source in sources for log in source.logs.values())
     return complete_us - MARGIN_US if newest_us > complete_us else None
 
 
-def _complete_until(sources: Sequence[Source], partition: int, end: int) -> int:
+def _complete_until(sources: Sequence[RestoreSource], partition: int, end: int) -> int:
     """A time before which the partition committed nothing after the index `end`."""
     copies = [(source, source.logs[partition]) for source in sources if partition in source.logs]
     longest = [(source, log) for source, log in copies if log.commit == end]

@@ -20,7 +20,7 @@ from allsource.storage.model.groups import is_in_scope
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.retention import Policies, RetentionPolicy, StoredPolicies, policy_for
-from allsource.storage.model.retention_sizes import Log, PrefixSize
+from allsource.storage.model.retention_sizes import PrefixSize, RetentionLog
 
 SLACK = 10
 """A round tolerates an excess of one part in this many."""
@@ -65,7 +65,7 @@ class Expired(NamedTuple):
         return truncation(self.stream, self.before) if self.events else None
 
 
-def policies_at(store: Log, bound: int = NUMBER_MAX) -> StoredPolicies:
+def policies_at(store: RetentionLog, bound: int = NUMBER_MAX) -> StoredPolicies:
     """The policies as of index `bound` of their partition's log."""
     partition = partition_of(POLICY_STREAM, store.partition_count)
     head = store.head(partition, POLICY_STREAM)
@@ -79,11 +79,11 @@ def policies_at(store: Log, bound: int = NUMBER_MAX) -> StoredPolicies:
     return StoredPolicies()
 
 
-class Planner:
+class RetentionPlanner:
     """Plans the rounds for one set of policies. Create another when the policies change, or when the store
     drops a partition."""
 
-    def __init__(self, store: Log, policies: Policies) -> None:
+    def __init__(self, store: RetentionLog, policies: Policies) -> None:
         self.policies = policies
         self._store = store
         self._sizes = {
@@ -180,7 +180,9 @@ def is_age_due(age_us: int, oldest_us: int, newest_us: int, now_us: int) -> bool
 class _Stream:
     """The versions of a stream from its first live one to its last committed one."""
 
-    def __init__(self, store: Log, partition: int, name: str, head: StreamHead, bound: int) -> None:
+    def __init__(
+        self, store: RetentionLog, partition: int, name: str, head: StreamHead, bound: int
+    ) -> None:
         self._store = store
         self._partition = partition
         self._name = name
@@ -253,6 +255,6 @@ class _Stream:
         return min(version, end)
 
 
-def _slice(store: Log, partition: int, stream: str, version: int) -> StreamSlice | None:
+def _slice(store: RetentionLog, partition: int, stream: str, version: int) -> StreamSlice | None:
     slices = store.slices(partition, stream, version, forward=True, slices_max=1)
     return slices[0] if slices else None

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from allsource.storage.model.chunks import unpack_chunk
-from allsource.storage.model.deletions import DeletionView, Records, record_in
+from allsource.storage.model.deletions import DeletionLookup, DeletionView, record_in
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import StreamHead, StreamSlice
 from allsource.storage.model.packing import pack
@@ -27,7 +27,7 @@ _SEGMENTS = 32
 """The approximate number of segments of each partition, when the streams have reached their limit."""
 
 
-class Log(Records, Protocol):
+class RetentionLog(DeletionLookup, Protocol):
     """The part of `Storage` that retention and scavenging read."""
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
@@ -59,7 +59,7 @@ class PrefixSize:
     """The size of the streams to which `policy`, one of `policies`, applies. The generators yield after
     each short step, and raise `Corrupt`."""
 
-    def __init__(self, store: Log, policies: Policies, policy: RetentionPolicy) -> None:
+    def __init__(self, store: RetentionLog, policies: Policies, policy: RetentionPolicy) -> None:
         self._store = store
         self._policies = policies
         self._policy = policy

@@ -2,7 +2,7 @@
 
 Each replica scavenges its own log, and only committed entries. A rewritten entry keeps its term, index,
 positions, and the numbering of its appends and parts, so index rows are only removed, never changed. There
-are three passes, each with its own cursor (`Progress`):
+are three passes, each with its own cursor (`ScavengeProgress`):
 
 1. **Clear.** For each deletion record, the deleted parts lose their chunks, and erased events their data
    and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
@@ -53,7 +53,7 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.groups import sets_position
 from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
-from allsource.storage.model.retention_sizes import Log
+from allsource.storage.model.retention_sizes import RetentionLog
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
@@ -64,7 +64,7 @@ _INDEXES_MAX = 100_000
 collecting saves rewriting it once for each."""
 
 
-class Store(Log, Protocol):
+class ScavengeStore(RetentionLog, Protocol):
     """The part of `Storage` that scavenging needs."""
 
     def load(self, partition: int) -> PartitionState: ...
@@ -74,7 +74,7 @@ class Store(Log, Protocol):
     def get_meta(self, key: str) -> bytes | None: ...
 
 
-class Progress(NamedTuple):
+class ScavengeProgress(NamedTuple):
     """How far each pass has come in one partition."""
 
     cleared: int = 0
@@ -85,13 +85,13 @@ class Progress(NamedTuple):
     """The last log index whose mark moves have displaced the earlier ones."""
 
 
-def progress_of(store: Store, partition: int) -> Progress:
+def progress_of(store: ScavengeStore, partition: int) -> ScavengeProgress:
     """The stored progress of a partition."""
     stored = store.get_meta(progress_key(partition))
-    return Progress() if stored is None else msgspec.msgpack.decode(stored, type=Progress)
+    return ScavengeProgress() if stored is None else msgspec.msgpack.decode(stored, type=ScavengeProgress)
 
 
-def rewritten_as_of(store: Store, partition: int) -> int:
+def rewritten_as_of(store: ScavengeStore, partition: int) -> int:
     """The `bound` of the newest run that rewrote an entry here, or 0. A copy of the log that ends before
     this index may lack the records that justify a rewrite."""
     return int(store.get_meta(_bound_key(partition)) or 0)
@@ -111,7 +111,7 @@ class Scavenge:
 
     def __init__(
         self,
-        store: Store,
+        store: ScavengeStore,
         partition: int,
         bound: int,
         forget_until_us: int,
@@ -256,7 +256,7 @@ class Scavenge:
             as_of = max(self._bound, self.progress.pruned)  # an earlier run may have had a higher bound
             self._store.rewrite(self._partition, merged, {_bound_key(self._partition): b"%d" % as_of})
 
-    def _save(self, progress: Progress) -> None:
+    def _save(self, progress: ScavengeProgress) -> None:
         if progress != self.progress:
             meta = {progress_key(self._partition): msgspec.msgpack.encode(progress)}
             self._store.rewrite(self._partition, (), meta)

@@ -24,7 +24,7 @@ PARTITION_WORK_BYTES = 4 << 20
 SAMPLES_MAX = 32
 
 
-class Count(NamedTuple):
+class BacklogCount(NamedTuple):
     """A number of events."""
 
     events: int
@@ -41,7 +41,7 @@ class Backlog:
         self._deletions, self._wanted = deletions, wanted
         self._work = 0
 
-    def count(self, position: int, last: int) -> Count:
+    def count(self, position: int, last: int) -> BacklogCount:
         """Count the events from `position` to `last`, the newest. An estimate is never 0."""
         log, events, entries = self._log, 0, 0
         budget = min(PARTITION_WORK_BYTES, WORK_BYTES // log.partition_count)
@@ -53,13 +53,13 @@ class Backlog:
                     break
         rest = last + 1 - position
         if rest <= 0:
-            return Count(events, True)
+            return BacklogCount(events, True)
         samples, share = min(SAMPLES_MAX, max(2, entries)), 0.0
         for sample in range(samples):
             index = self._index_of(position + rest * (2 * sample + 1) // (2 * samples))
             (entry,) = log.entries_at(self._partition, [index])
             share += self._in_entry(entry, 0) / entry.count
-        return Count(max(1, events + round(rest * share / samples)), False)
+        return BacklogCount(max(1, events + round(rest * share / samples)), False)
 
     def _index_of(self, position: int) -> int:
         index = self._log.index_of_position(self._partition, position)

@@ -46,7 +46,7 @@ from allsource.storage.model.restore_point import (
     GroupRewind,
     LogSummary,
     RestorePoint,
-    Source,
+    RestoreSource,
     choose_restore_point,
     moving_marks,
 )
@@ -375,7 +375,7 @@ def _id_of(checkpoint: Format) -> str:
     return checkpoint.checkpoint.id
 
 
-def _source(path: Path, format: Format, storage: RocksStorage) -> Source:
+def _source(path: Path, format: Format, storage: RocksStorage) -> RestoreSource:
     """What the choice of the restore point needs to know of a checkpoint."""
     assert format.checkpoint is not None
     logs, newest_us = {}, 0
@@ -392,7 +392,7 @@ def _source(path: Path, format: Format, storage: RocksStorage) -> Source:
         taken_us = as_microseconds(datetime.fromisoformat(format.checkpoint.taken))
     except ValueError:
         taken_us = 0
-    return Source(format.node_id, name, cut, taken_us, newest_us, logs)
+    return RestoreSource(format.node_id, name, cut, taken_us, newest_us, logs)
 
 
 def _summary(storage: RocksStorage, state: PartitionState) -> LogSummary:

@@ -21,7 +21,7 @@ from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
 from allsource.node import daemon
 from allsource.node.assembly import open_node_storage
-from allsource.node.reconcile.local_replicas import LocalReplicas, founding_copies
+from allsource.node.reconcile.local_replicas import LocalReplicas, founding_replicas
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
 from allsource.storage.model.errors import Corrupt
@@ -44,7 +44,7 @@ def file(tmp_path: Path) -> Path:
     for partition in (1, 2, CONTROL):
         log = log_of(partition)
         storage.write([PartitionWrite(partition, HardState(5, "n3", 3), None, log.entries)])
-    storage.put_meta(founding_copies((1, 2, CONTROL)))
+    storage.put_meta(founding_replicas((1, 2, CONTROL)))
     storage.close()
     return path
 

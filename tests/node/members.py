@@ -32,7 +32,7 @@ from allsource.cluster.protocol.requests import Request, Result
 from allsource.config.schema import Limits, NodeSettings, Settings, StorageSettings
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.reconcile.local_replicas import founding_copies
+from allsource.node.reconcile.local_replicas import founding_replicas
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.queue import LockFreeEventQueue
@@ -204,7 +204,7 @@ class Cluster:
             cluster_id="test", node_id=node_id, partition_count=self.settings.partitions
         )
         kept = [p for p, row in enumerate(self.map.replicas) if node_id in row or p == self.map.control]
-        storage.put_meta(founding_copies(kept))
+        storage.put_meta(founding_replicas(kept))
 
     def start(self, node_id: str) -> ServingNode:
         """Start a member, and connect it to the running members."""

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 
 from allsource.config.schema import Limits, StorageSettings
-from allsource.node.daemon import Node
+from allsource.node.daemon import RunningNode
 from allsource.storage.model.events import BINARY, NewEvent
 from tests.support.nodes import Nodes, settings_in
 
@@ -38,7 +38,7 @@ async def test_an_event_of_eighty_mib_reaches_all_nodes_and_is_read_at_each(tmp_
     """Guards against mistaking the event for 64 MiB of unread data. The leader's links would reconnect
     endlessly and block the partition, and a read at another node would close that node's link."""
 
-    def links(node: Node) -> list[object]:
+    def links(node: RunningNode) -> list[object]:
         return [link.connection for link in node.parts.links._data.values()]
 
     settings = settings_in(tmp_path, 3, suspicion_timeout_ms=5000)

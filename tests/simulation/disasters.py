@@ -16,7 +16,7 @@ from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX
 from allsource.cluster.membership import recovery
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.replica_names import copy_of, node_of
+from allsource.cluster.membership.replica_names import generation_of, node_of
 from allsource.storage.model.entry import Configuration, Entry
 from allsource.storage.model.forced import forced
 from allsource.storage.model.log import HardState
@@ -49,7 +49,7 @@ def continue_after(disaster: str, old: Simulation, new: Simulation) -> None:
 
 def _restore(old: Simulation, new: Simulation, founding: ClusterMap) -> ClusterMap:
     logs = [node.disk.load(p) for node in old.nodes for p in node.hosted if p != founding.control]
-    offset = recovery.offset_above(recovery.highest_copy(logs))
+    offset = recovery.offset_above(recovery.highest_generation(logs))
     return _found_with_logs(old, new, recovery.restored(founding, offset))
 
 
@@ -57,7 +57,7 @@ def _restore_without_offset(old: Simulation, new: Simulation, founding: ClusterM
     """A restore by commit 103af6a, and then an upgrade."""
     _found_with_logs(old, new, founding)
     logs = [node.disk.load(p) for node in new.nodes for p in node.hosted]
-    return recovery.above_logs(replace(founding, version=1), recovery.highest_copy(logs))
+    return recovery.above_logs(replace(founding, version=1), recovery.highest_generation(logs))
 
 
 def _found_with_logs(old: Simulation, new: Simulation, founding: ClusterMap) -> ClusterMap:
@@ -71,7 +71,7 @@ def _found_with_logs(old: Simulation, new: Simulation, founding: ClusterMap) -> 
         committed.entries = longest.entries[: longest.hard.commit]
         committed.hard = HardState(max(one.hard.term for one in copies))
         for name in row:
-            _hosting(nodes[node_of(name)]).inherit(partition, copy_of(name), committed)
+            _hosting(nodes[node_of(name)]).inherit(partition, generation_of(name), committed)
             log = _force(nodes[node_of(name)], partition, row, missed_terms=0)
         new.invariants.inherit(partition, log)
     return founding

@@ -14,8 +14,8 @@ from allsource.cluster.consensus.leadership import Leadership
 from allsource.cluster.consensus.log import RaftLog
 from allsource.cluster.consensus.messages import AppendReply, RequestVote, VoteReply
 from allsource.cluster.consensus.quorum import stored_by_majority
-from allsource.cluster.consensus.reassignment import Moves
-from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
+from allsource.cluster.consensus.reassignment import Reassignments
+from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
 from allsource.storage.model.entry import Configuration
 
 
@@ -63,7 +63,7 @@ _advance_commit = Group._advance_commit
 def _any_copy_acknowledges(self: Group, sender: str, reply: AppendReply, now: int) -> None:
     """An acknowledgement from any replica on a node counts for the replica that is a voter."""
     voters = self.log.configuration.members()
-    copies = [copy_of(replica) for replica in voters if node_of(replica) == sender]
+    copies = [generation_of(replica) for replica in voters if node_of(replica) == sender]
     _on_append_reply(self, sender, replace(reply, copy=copies[0] if copies else reply.copy), now)
 
 
@@ -73,14 +73,14 @@ _on_append_reply = Group._on_append_reply
 def _any_copy_votes(self: Group, sender: str, reply: VoteReply, now: int) -> None:
     """A node that has lost its replica, including its votes and log, votes as the old replica."""
     voters = self.log.configuration.members()
-    copies = [copy_of(replica) for replica in voters if node_of(replica) == sender]
+    copies = [generation_of(replica) for replica in voters if node_of(replica) == sender]
     _on_vote_reply(self, sender, replace(reply, copy=copies[0] if copies else reply.copy), now)
 
 
 _on_vote_reply = Group._on_vote_reply
 
 
-def _over_by_the_map(self: Moves, group: Group) -> bool:
+def _over_by_the_map(self: Reassignments, group: Group) -> bool:
     return bool(self._rows) and group.leadership is None and not self._wants(group)
 
 
@@ -130,7 +130,7 @@ MEMBER_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]
     ),
     "rule-18-dropped-by-the-map": (
         "A copy is dropped as soon as the map gives its partition to others",
-        _patched(Moves, "is_over", _over_by_the_map),
+        _patched(Reassignments, "is_over", _over_by_the_map),
     ),
 }
 """By name: what is broken, and how to break it temporarily."""

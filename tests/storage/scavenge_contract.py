@@ -27,7 +27,7 @@ from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, de
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import OWN, partition_of
-from allsource.storage.model.scavenge import Progress, Scavenge, progress_of
+from allsource.storage.model.scavenge import Scavenge, ScavengeProgress, progress_of
 from tests.storage.contract import PARTITIONS, P
 
 STREAMS = [name for name in [f"s{n}" for n in range(40)] if partition_of(name, PARTITIONS) == P][:3]
@@ -199,7 +199,7 @@ class ScavengeContract:
         writer.scavenge(ALWAYS)
         entries, before = writer.entries(), writer.summary()
         storage.drop(P)
-        assert progress_of(storage, P) == Progress()
+        assert progress_of(storage, P) == ScavengeProgress()
         for entry in entries:
             storage.write([PartitionWrite(P, before[0].hard._replace(commit=entry.index), None, [entry])])
         assert writer.summary() == before

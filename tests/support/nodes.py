@@ -19,7 +19,7 @@ from allsource.cli.members.api import ClusterApi
 from allsource.client import Client
 from allsource.config.schema import NodeSettings, Settings, StorageSettings
 from allsource.node.daemon import (
-    Node,
+    RunningNode,
     start_node,
 )
 from allsource.storage.model.events import NewEvent
@@ -47,7 +47,7 @@ class Nodes:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.running: dict[str, Node] = {}
+        self.running: dict[str, RunningNode] = {}
 
     async def start(self, *node_ids: str) -> None:
         for node_id in node_ids or [node.id for node in self.settings.nodes]:

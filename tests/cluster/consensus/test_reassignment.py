@@ -10,7 +10,7 @@ from allsource.cluster.consensus import log
 from allsource.cluster.consensus import reassignment as moves
 from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.messages import AppendReply, GroupStatus, Heartbeat, RequestVote
-from allsource.cluster.consensus.reassignment import Moves
+from allsource.cluster.consensus.reassignment import Reassignments
 from allsource.storage.model.log import PartitionState
 from tests.cluster.consensus.bench import Bench, Disk
 from tests.cluster.consensus.mini_cluster import MiniCluster
@@ -264,7 +264,7 @@ def test_a_nearly_caught_up_non_voter_gets_its_entries_when_admitted(
     (guest,) = [progress for progress in leadership.non_voters() if progress.node == "d"]
     guest.waits = True
     with monkeypatch.context() as others_first:
-        others_first.setattr(Moves, "admit_catch_ups", lambda *_: [])
+        others_first.setattr(Reassignments, "admit_catch_ups", lambda *_: [])
         cluster.append(1)
         cluster.run(1)
     logs = {name: len(node.disks[1].log) for name, node in cluster.nodes.items()}
@@ -290,7 +290,7 @@ def test_a_replica_is_released_only_if_its_leader_confirms_with_the_same_map(
     """A newer map may have added it again, in an entry that has not arrived yet."""
     bench = Bench([2], voters=("b", "c", "d"))
     bench.append("b", 2, (2, 2), [], commit=2)
-    known = Moves("a", 1)
+    known = Reassignments("a", 1)
     known.adopt("abcd", [("b", "c", "d"), ("b", "c", "d")], 5)
     line = GroupStatus(0, said.get("term", 2), "b", 2, settled=bool(said.get("settled", True)))
     known.heard("b", Heartbeat(1, [line], map_version=said.get("map_version", 5)))

@@ -10,7 +10,7 @@ import pytest
 from allsource.cluster.membership import changes, recovery
 from allsource.cluster.membership.assignment import found
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.cluster.membership.replica_names import copy_of
+from allsource.cluster.membership.replica_names import generation_of
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.log import ConfigurationAt, PartitionState
@@ -51,7 +51,7 @@ def log_naming(replicas: set[str]) -> PartitionState:
 def test_no_name_repeats_however_often_a_cluster_is_restored() -> None:
     used = names(map_versions(founding()))
     for _ in range(3):
-        offset = recovery.offset_above(recovery.highest_copy([log_naming(used)]))
+        offset = recovery.offset_above(recovery.highest_generation([log_naming(used)]))
         new = names(map_versions(recovery.restored(founding(), offset)))
         assert not new & used
         used |= new
@@ -77,7 +77,7 @@ def test_an_awaited_member_gets_new_names_because_it_may_have_come_in_a_missed_v
 
 def test_a_survivor_never_begins_an_empty_replica_under_a_number_from_before_the_recovery() -> None:
     newest = recovery.recovered(founding(), ["n1"], 0)
-    assigned = {copy_of(name) for name in names(map_versions(founding()) + map_versions(newest))}
+    assigned = {generation_of(name) for name in names(map_versions(founding()) + map_versions(newest))}
     first = newest.copy_to_begin(newest.copy_at(0, "n2"), None)
     second = newest.copy_to_begin(newest.copy_at(0, "n2"), first)
     assert len({first, second} - assigned) == 2
@@ -89,7 +89,7 @@ def test_a_map_without_an_offset_gets_one_only_if_a_log_is_ahead_of_it() -> None
     assert recovery.above_logs(now, 3) is now
     raised = recovery.above_logs(now, 4)
     assert (raised.version, raised.replicas) == (3, now.replicas)
-    assert min(map(copy_of, names(map_versions(raised)) - names([now]))) > 4
+    assert min(map(generation_of, names(map_versions(raised)) - names([now]))) > 4
     assert recovery.above_logs(raised, 4) is raised
 
 

@@ -18,7 +18,7 @@ from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.admin_key import SIGNATURE_HEADER
 from allsource.config.schema import AuthSettings, TlsSettings
-from allsource.node.daemon import Node, start_node
+from allsource.node.daemon import RunningNode, start_node
 from allsource.node.observe.insecure_callers import SOURCES_MAX, InsecureCallers
 from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.users import grant, listed, token_of, write_users
@@ -36,7 +36,7 @@ def bearer(token: str) -> dict[str, str]:
 class Running:
     """One node with a user `orders`, unless `anonymous` is None."""
 
-    node: Node
+    node: RunningNode
 
     def __init__(self, directory: Path, mode: str, anonymous: str | None) -> None:
         directory.mkdir(exist_ok=True)

@@ -23,7 +23,7 @@ from allsource.node.bootstrap.origins import Origins
 from allsource.node.daemon import start_node
 from allsource.repository.cluster import ClusterRepository
 from allsource.storage.model.errors import ForeignDirectory, Unavailable
-from allsource.storage.model.forced import COPY_OFFSET, RESTORED
+from allsource.storage.model.forced import GENERATION_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
 from tests.releases.builds import RELEASES
 from tests.releases.stores import CLUSTERS, SETTINGS, unpack
@@ -289,7 +289,7 @@ async def test_nodes_without_a_recorded_id_find_the_same_one(grown):
 
 
 async def test_a_node_that_joins_a_restored_cluster_learns_the_id_from_a_peer(site):
-    site.put_meta("n1", {RESTORED: b"one", COPY_OFFSET: b"1000000"})
+    site.put_meta("n1", {RESTORED: b"one", GENERATION_OFFSET: b"1000000"})
     await site.found("n1")
     await site.grow("n2")
     assert site.founding_id("n2") == site.founding_id("n1")

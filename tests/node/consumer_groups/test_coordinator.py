@@ -8,7 +8,12 @@ from hypothesis import strategies as st
 
 from allsource.cluster.protocol.requests import GroupHeartbeat, ReadStream, StreamPage
 from allsource.node.consumer_groups import host as host_module
-from allsource.node.consumer_groups.coordinator import SESSION_US, SETTLING_US, Assignment, GroupCoordinator
+from allsource.node.consumer_groups.coordinator import (
+    SESSION_US,
+    SETTLING_US,
+    GroupCoordinator,
+    MemberAssignment,
+)
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.storage.model.errors import NotFound, Overloaded
 
@@ -24,7 +29,7 @@ class Member:
         self.giving_up: set[int] = set()
         self.leaves = False
 
-    def beat(self, group: GroupCoordinator, now: int, *, is_paused: bool = False) -> Assignment:
+    def beat(self, group: GroupCoordinator, now: int, *, is_paused: bool = False) -> MemberAssignment:
         share = group.beat(self.name, self.holds, now, leaves=self.leaves, is_paused=is_paused)
         self.giving_up = self.holds - set(share.partitions)
         self.holds |= set(share.partitions)

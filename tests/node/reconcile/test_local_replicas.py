@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from allsource.node.reconcile.local_replicas import LocalReplicas, founding_copies
+from allsource.node.reconcile.local_replicas import LocalReplicas, founding_replicas
 
 
 class Disk:
@@ -27,7 +27,7 @@ class Disk:
 
 def founder() -> Disk:
     disk = Disk()
-    disk.meta.update(founding_copies((0, 1)))
+    disk.meta.update(founding_replicas((0, 1)))
     disk.logs.update({0: "old", 1: "other"})
     return disk
 

@@ -9,7 +9,7 @@ from allsource.storage.model.restore_point import (
     GroupRewind,
     LogSummary,
     RestorePoint,
-    Source,
+    RestoreSource,
     choose_restore_point,
 )
 
@@ -23,7 +23,7 @@ def source(node, commits, *, cut=None, name="monday", at=100, tail=0, written=No
         for partition, commit in enumerate(commits)
         if commit
     }
-    return Source(node, name, cut, at * SECOND, max(log.commit_us for log in logs.values()), logs)
+    return RestoreSource(node, name, cut, at * SECOND, max(log.commit_us for log in logs.values()), logs)
 
 
 def choose(*sources, all_events=False):

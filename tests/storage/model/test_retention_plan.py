@@ -8,7 +8,7 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.deletions import deletion, erasure, state_at, truncation
 from allsource.storage.model.groups import scope_of
 from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.retention_plan import PAUSE_MIN_US, GroupPosition, Planner
+from allsource.storage.model.retention_plan import PAUSE_MIN_US, GroupPosition, RetentionPlanner
 from allsource.storage.model.retention_sizes import PrefixSize
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, A, B, Writer
@@ -27,7 +27,7 @@ def writer(storage):
 
 
 def planner_of(writer, prefix="", **limits):
-    return Planner(writer.storage, (RetentionPolicy(prefix, **limits),))
+    return RetentionPlanner(writer.storage, (RetentionPolicy(prefix, **limits),))
 
 
 def plan(writer, planner, now_us=None, bound=None, groups=(), exact=False):
@@ -90,7 +90,9 @@ def test_uncommitted_events_do_not_displace_committed_ones(writer):
 def test_only_the_longest_prefix_applies(writer):
     append(writer, A, 5)
     append(writer, STREAMS[3], 5)
-    planner = Planner(writer.storage, (RetentionPolicy("", max_count=1), RetentionPolicy("s", max_count=4)))
+    planner = RetentionPlanner(
+        writer.storage, (RetentionPolicy("", max_count=1), RetentionPolicy("s", max_count=4))
+    )
     assert {one.stream: one.events for one in apply(writer, planner)} == {A: 1, STREAMS[3]: 4}
     assert not plan(writer, planner, exact=True), "the two deletion records are exempt"
 
