@@ -117,7 +117,7 @@ class Leadership:
                     # the node hosts another replica
                     progress.waits = self._kept.get(node, replica) != replica
                 elif replica not in before:
-                    progress.waits = True  # until `Moves` lets it catch up
+                    progress.waits = True  # until `Reassignments` lets it catch up
                 self.progress[replica] = progress
 
     def non_voters(self) -> list[Progress]:

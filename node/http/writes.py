@@ -37,8 +37,7 @@ from allsource.node.http.operations import APPENDS, WITH_BODY, Operation, Parame
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
-from allsource.node.requests.internal import asked as call_service
-from allsource.node.requests.internal import within
+from allsource.node.requests.internal import call, within
 from allsource.storage.model import deletions
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -314,7 +313,7 @@ class Writes(ServiceRoutes):
 
         async def read(page: ReadPartition) -> PartitionPage:
             submit = within(self.service.submit, Query(request).timeout_ms(self.limits))
-            outcome = await call_service(submit, page, PartitionPage)
+            outcome = await call(submit, page, PartitionPage)
             if not context.hold_page(size_of(outcome)):
                 raise Overloaded("this node has reached its memory limit for HTTP; try again later")
             return outcome

@@ -57,7 +57,7 @@ from allsource.storage.model.retention_plan import Expired, GroupPosition, Reten
 from allsource.storage.model.retention_sizes import RetentionLog
 from allsource.storage.subscriptions.group_records import apply_link, parked_event
 
-LOOK_US = 500_000
+ROUND_INTERVAL_US = 500_000
 """The shortest time between the starts of two rounds."""
 PAUSE_US = 2_000_000
 """The shortest pause between two rounds. After a long round, the pause is three times as long as it."""
@@ -287,7 +287,7 @@ class Retention:
             return
         is_running = self._task is not None and not self._task.done()
         if is_due and not is_running and now >= self._next_start_us and self.refusal() is None:
-            self._next_start_us, self._started_version = now + LOOK_US, self.stored.version
+            self._next_start_us, self._started_version = now + ROUND_INTERVAL_US, self.stored.version
             self._task = asyncio.get_running_loop().create_task(self._in_background(), name="retention")
 
     def stop(self) -> None:

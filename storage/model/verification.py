@@ -16,8 +16,7 @@ from typing import Protocol, TypeAlias
 
 from allsource.storage.model.append import moves
 from allsource.storage.model.chunks import check_chunks
-from allsource.storage.model.deletions import DeletionLookup as DeletionRecords
-from allsource.storage.model.deletions import state_at
+from allsource.storage.model.deletions import DeletionLookup, state_at
 from allsource.storage.model.entry import GAP, Entry, Mark, Part, Place, PlacedPart, decode_entry, is_filler
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.index_rows import IDS, INDEXES, Index, Row, Sums, contradictions, rows_of
@@ -28,11 +27,11 @@ from allsource.storage.model.printable import pluralize
 _STREAMS = 1000
 """The page size for listing streams."""
 
-DeletionLookup: TypeAlias = Callable[[], Iterable[tuple[int, bytes]]]
+RecordSource: TypeAlias = Callable[[], Iterable[tuple[int, bytes]]]
 """Returns a new iterator over the raw log, as `(index, record)` in order."""
 
 
-class Indexed(DeletionRecords, Protocol):
+class Indexed(DeletionLookup, Protocol):
     """What verification needs from a backend, besides the log."""
 
     def streams(self, partition: int, *, after: str, limit: int) -> list[tuple[str, StreamHead]]: ...
@@ -44,13 +43,13 @@ class Indexed(DeletionRecords, Protocol):
         ...
 
 
-def audit(state: PartitionState, records: DeletionLookup, indexed: Indexed) -> Iterator[str]:
+def audit(state: PartitionState, records: RecordSource, indexed: Indexed) -> Iterator[str]:
     """Yield one message for each problem in the partition. `state` is the result of `Storage.load`."""
     for fault in _faults(state, records, indexed):
         yield f"partition {state.partition}: {fault}"
 
 
-def _faults(state: PartitionState, records: DeletionLookup, indexed: Indexed) -> Iterator[str]:
+def _faults(state: PartitionState, records: RecordSource, indexed: Indexed) -> Iterator[str]:
     replay = _Replay(state.partition, PartitionState(state.partition))
     for index, record in records():
         replay.read(index, record)
@@ -201,7 +200,7 @@ def _check_heads(replay: _Replay, indexed: Indexed) -> Iterator[str]:
 
 
 def _check_index(
-    number: int, expected: Sums, replay: _Replay, records: DeletionLookup, indexed: Indexed
+    number: int, expected: Sums, replay: _Replay, records: RecordSource, indexed: Indexed
 ) -> Iterator[str]:
     kind, skipped = expected.kind, replay.skipped
 

@@ -36,13 +36,13 @@ SHORT_TIMERS = {
     "node.consumer_groups.coordinator.SETTLING_US": 200_000,
     "node.reconcile.controller.STEP_EVERY_S": 0.05,
     "node.reconcile.joining.PAUSE_S": 0.05,
-    "node.replica.cut_guard.REQUESTED_LIMIT_US": 0,
+    "node.replica.scavenger.REQUESTED_LIMIT_US": 0,
     "node.replica.scavenger.ROUND_S": 0.5,
     "node.replica.scavenger._POLL_S": 0.02,
-    "node.requests.read.long_polls.LOOK_US": 50_000,
+    "node.requests.read.long_polls.TICK_US": 50_000,
     "node.requests.read.long_polls.PASSED_OVER_US": 50_000,
     "node.retention.service.IDLE_PAUSE_US": 200_000,
-    "node.retention.service.LOOK_US": 20_000,
+    "node.retention.service.ROUND_INTERVAL_US": 20_000,
     "node.retention.service.PAUSE_US": 150_000,
 }
 """Pauses between rounds of background work. Timeouts keep their values, so a busy machine is harmless."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from allsource.client.monitor import QUIET_S, SILENT_S
 from allsource.cluster.protocol.requests import Result
 from allsource.cluster.protocol.subscriptions import read_of, span_of
-from allsource.node.requests.read.long_polls import CUT_OFF_US, LOOK_US, PASSED_OVER_US
+from allsource.node.requests.read.long_polls import CUT_OFF_US, PASSED_OVER_US, TICK_US
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, StreamDeleted, Unavailable
 from allsource.storage.model.subscriptions import Selection, Track
 from tests.simulation.history import Followed, History, Skipped
@@ -36,7 +36,7 @@ PAUSE_US = 20_000
 SHORT_WAIT_MS = 500
 SILENCE_US = int((QUIET_S + SILENT_S) * SECOND)
 """A subscriber leaves a node that is silent for this long."""
-STUCK_US = max(SILENCE_US, CUT_OFF_US + 2 * LOOK_US, PASSED_OVER_US + LOOK_US) + PAUSE_US
+STUCK_US = max(SILENCE_US, CUT_OFF_US + 2 * TICK_US, PASSED_OVER_US + TICK_US) + PAUSE_US
 """How long one node can keep a subscriber from learning of new events, or that none of them match."""
 
 

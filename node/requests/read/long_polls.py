@@ -34,7 +34,7 @@ BYTES_MAX = 64 << 20
 """The default limit on the total size of their requests."""
 CUT_OFF_US = 1_000_000
 """How long a replica may lag, or hear from no leader, before it fails its long polls."""
-LOOK_US = 250_000
+TICK_US = 250_000
 """The interval between timer checks. A check handles everything that is due before the next one."""
 ANSWER_US_MAX = 1_000_000
 """A long poll returns early by a fifth of its timeout, but by no more than this."""
@@ -125,12 +125,12 @@ class LongPolls:
         self._now_us = now_us
         self._partitions: dict[int, _PolledPartition] = {}
         self._due: dict[int, dict[RequestContext, None]] = {}
-        """The waiters by the time at which they return even without events, in units of `LOOK_US`."""
+        """The waiters by the time at which they return even without events, in units of `TICK_US`."""
         self._of_source: dict[Source, dict[RequestContext, None]] = {}
         self._stale: set[int] = set()
         """Partitions whose waiters were failed. A partition stays here until this replica has caught up."""
         self._tick = 0
-        """The time of the last check, in units of `LOOK_US`."""
+        """The time of the last check, in units of `TICK_US`."""
 
     @property
     def count(self) -> int:
@@ -139,7 +139,7 @@ class LongPolls:
 
     def may_wait(self, context: RequestContext) -> bool:
         """Whether the read has enough time left to wait."""
-        return self._now_us() // LOOK_US < _due_at(context)
+        return self._now_us() // TICK_US < _due_at(context)
 
     def wait(self, context: RequestContext, bound: int, *, passed_over: bool = False) -> None:
         """Hold a read that found nothing up to log index `bound`, until there are new events.
@@ -216,7 +216,7 @@ class LongPolls:
     def poll(self) -> None:
         """Release the reads that are nearly out of time, and fail those that wait on a stale replica."""
         now = self._now_us()
-        tick = now // LOOK_US
+        tick = now // TICK_US
         if not self.count or tick == self._tick:
             return
         self._tick = tick
@@ -293,7 +293,7 @@ def _due_at(context: RequestContext) -> int:
     answer_at = context.deadline_us - min(allowed // _ANSWER_SHARE, ANSWER_US_MAX)
     if context.passed_over_us:
         answer_at = min(answer_at, context.passed_over_us + PASSED_OVER_US)
-    return answer_at // LOOK_US
+    return answer_at // TICK_US
 
 
 def _interest_of(context: RequestContext) -> Interest:

@@ -86,7 +86,7 @@ class Served:
     """A stub for the service that `NativeHandler` calls. It answers every request that reaches it."""
 
     def __init__(self) -> None:
-        self.now = self
+        self.member = None
         self.seen: list[Request] = []
 
     def submit(self, request: Request, *, reply: Any, **_: Any) -> None:

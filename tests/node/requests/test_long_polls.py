@@ -145,7 +145,7 @@ def test_a_read_that_finds_nothing_is_told_how_far_the_scan_got(log: Log) -> Non
         commit(log)
         log.reads.long_polls.poll()
         assert answers == []
-    log.core.now = 2 * SECOND + module.LOOK_US
+    log.core.now = 2 * SECOND + module.TICK_US
     log.reads.long_polls.poll()
     (page,) = answers
     assert (page.slices, page.next_from) == ((), 6)
@@ -210,7 +210,7 @@ def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> No
     while not answers:
         log.core.now += 10_000
         log.reads.long_polls.poll()
-    assert began + wait_us // 2 - module.LOOK_US <= log.core.now < context.deadline_us
+    assert began + wait_us // 2 - module.TICK_US <= log.core.now < context.deadline_us
 
 
 def test_a_lagging_replica_waits_until_it_has_the_event(log: Log) -> None:
@@ -230,7 +230,7 @@ def test_a_stalled_replica_rejects_waiting_reads(log: Log) -> None:
         log.core.now = moment
         log.reads.long_polls.poll()
         assert waiting == []
-    log.core.now = SECOND + 1 + module.LOOK_US
+    log.core.now = SECOND + 1 + module.TICK_US
     log.reads.long_polls.poll()
     (error,) = waiting
     assert isinstance(error, Unavailable)
@@ -245,7 +245,7 @@ def test_a_replica_that_progresses_but_keeps_lagging_rejects_waiting_reads(log: 
         log.append(("other", 1))
         commit(log)
         log.core.told = log.index + 100 * poll
-        log.core.now += module.LOOK_US
+        log.core.now += module.TICK_US
         log.reads.long_polls.poll()
     assert [type(answer) for answer in waiting] == [Unavailable]
 
@@ -256,7 +256,7 @@ def test_a_replica_that_lags_briefly_at_each_check_keeps_waiting_reads(log: Log)
         log.append(("other", 1))
         commit(log)
         log.core.told = log.index + 1
-        log.core.now += module.LOOK_US
+        log.core.now += module.TICK_US
         log.reads.long_polls.poll()
     assert waiting == []
 
@@ -265,7 +265,7 @@ def test_a_stalled_replica_accepts_no_long_polls_until_it_has_caught_up(log: Log
     ask(log, stream("a", 3))
     log.core.told = log.index + 1
     for _ in range(7):
-        log.core.now += module.LOOK_US
+        log.core.now += module.TICK_US
         log.reads.long_polls.poll()
     assert [type(answer) for answer in ask(log, stream("a", 3))] == [Unavailable]
     assert numbers(ask(log, stream("a", 2))) == [2]  # existing events are still returned
@@ -282,7 +282,7 @@ def test_without_a_leader_each_long_poll_waits_the_full_time(log: Log) -> None:
         waiting = ask(log, stream("a", 3))
         began = log.core.now
         while not waiting:
-            log.core.now += module.LOOK_US
+            log.core.now += module.TICK_US
             log.reads.long_polls.poll()
         assert log.core.now - began > module.CUT_OFF_US
 

@@ -37,7 +37,7 @@ HOUR_US = 3_600_000_000
 
 @pytest.fixture(autouse=True)
 def frequent_rounds(monkeypatch):
-    for name in ("LOOK_US", "PAUSE_US", "IDLE_PAUSE_US"):
+    for name in ("ROUND_INTERVAL_US", "PAUSE_US", "IDLE_PAUSE_US"):
         monkeypatch.setattr(service, name, 20_000)
 
 
