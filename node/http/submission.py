@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -25,6 +24,7 @@ from allsource.node.admission.pipeline import Admission, Service, UserAdmission
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query
+from allsource.node.requests.internal import PendingResult
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
 EVENT_ENVELOPE_BYTES = 300
@@ -48,7 +48,7 @@ class ServiceRoutes:
         """Authorize and submit a request, and return its result. `within_ms` is the time left after earlier
         requests."""
         caller = caller_of(request)
-        answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
+        pending = PendingResult()
         context = connection_context_of(request)
 
         def reply(outcome: Result | AllsourceError) -> None:
@@ -56,21 +56,15 @@ class ServiceRoutes:
                 outcome = Overloaded(
                     "too many responses are waiting to be read by clients; try again later"
                 )
-            if not answer.done():  # a shutdown may have cancelled the handler
-                answer.set_result(outcome)
+            pending.reply(outcome)
 
         timeout_ms = within_ms or Query(request).timeout_ms(self.limits)
         admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
         await admission.submit(asked, timeout_ms, reply, check_again=caller.check_again)
-        outcome = await answer
+        await pending.future
         if not isinstance(asked, AppendRequest):  # an append has taken effect, so report its outcome
             caller.check_again()
-        if isinstance(outcome, AllsourceError):
-            raise outcome
-        assert isinstance(outcome, kind), (
-            f"unexpected response {type(outcome).__name__} to the request {type(asked).__name__}"
-        )
-        return outcome
+        return await pending.result(kind)
 
 
 def effort_of(page: Page) -> int:

@@ -21,7 +21,6 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadRequest,
     ReadStream,
-    Result,
     StreamPage,
     StreamsPage,
     of_types,
@@ -31,10 +30,11 @@ from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.submission import size_of
+from allsource.node.requests.internal import PendingResult
 from allsource.storage.model.append import append_part
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import AllsourceError, Overloaded
+from allsource.storage.model.errors import Overloaded
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import GroupFilter
@@ -83,17 +83,11 @@ class ServiceStore:
         left_ms = int(1000 * (self._deadline - self._loop.time()))
         if left_ms < 0:
             raise Overloaded("the request timed out; allow a longer `timeout`, or ask for a smaller page")
-        answer: asyncio.Future[Result | AllsourceError] = self._loop.create_future()
-
-        def reply(outcome: Result | AllsourceError) -> None:
-            if not answer.done():  # a shutdown may have cancelled the handler
-                answer.set_result(outcome)
-
-        await self._admission.submit(asked, max(1, left_ms), reply, check_again=self._caller.check_again)
-        outcome = await answer
-        if isinstance(outcome, AllsourceError):
-            raise outcome
-        assert isinstance(outcome, kind)
+        pending = PendingResult()
+        await self._admission.submit(
+            asked, max(1, left_ms), pending.reply, check_again=self._caller.check_again
+        )
+        outcome = await pending.result(kind)
         self.has_written |= isinstance(outcome, AppendResult)
         return outcome
 
