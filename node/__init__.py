@@ -8,8 +8,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     participation      whether the node has joined its cluster, and the events of the peer links
     status             the node's view of the cluster, its readiness, and the data for its metrics
     backups            serves the logs to `allsource backup`
-    checkpoints        copies of the node's store
-    scavenging         starts a scavenge, and reports what still holds deleted data
+    checkpoints        copies of the node's store, and which of them a scavenge leaves with deleted data
     cut                the node's part in a consistent cut of all partitions, for checkpoints
     bootstrap/         founding and joining a cluster, and detecting stale data directories
     retention/         turns the retention policies into deletions

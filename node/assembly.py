@@ -48,7 +48,7 @@ from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState, founding_map_for
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.bootstrap.origins import Origins
-from allsource.node.checkpoints import Checkpoints
+from allsource.node.checkpoints import Checkpoints, Scavenging
 from allsource.node.compiled import loading
 from allsource.node.console.origins import schemes_of
 from allsource.node.console.site import ConsoleSite
@@ -76,7 +76,6 @@ from allsource.node.requests.faults import FaultLog, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.retention.peers import PeerRequests
-from allsource.node.scavenging import Scavenging
 from allsource.node.status import NodeStatus, shared
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS

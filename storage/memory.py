@@ -32,11 +32,12 @@ from allsource.storage.model.log import (
     StreamSlice,
     TagHead,
     TagSlice,
+    check_continues,
+    combined,
     progress_key,
 )
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.verification import audit
-from allsource.storage.model.writes import check_continues, combined
 
 
 class _Undo(NamedTuple):

@@ -147,14 +147,14 @@ def lose(now: ClusterMap, node: str) -> ClusterMap:
     return _renewed(following, node, range(len(now.replicas)))
 
 
-def renew(now: ClusterMap, partition: int, node: str, copy: int) -> ClusterMap:
-    """Give the member a new replica in place of the corrupt one numbered `copy`.
+def renew(now: ClusterMap, partition: int, node: str, generation: int) -> ClusterMap:
+    """Give the member a new replica in place of the corrupt one numbered `generation`.
 
     Call this only when `erasure.decide` allows it: a new replica does not count until it has caught up.
     """
     if not 0 <= partition <= now.control:
         raise InvalidRequest(f"partition {partition} is out of range: 0 to {now.control}")
-    if now.copy_at(partition, node) != copy:
+    if now.generation_at(partition, node) != generation:
         return now  # already renewed, or no longer assigned
     if len(now.replicas[partition]) == 1:
         raise InvalidRequest(
@@ -228,7 +228,7 @@ def _renewed(following: ClusterMap, node: str, partitions: Iterable[int]) -> Clu
     replicas = list(following.replicas)
     for partition in partitions:
         replicas[partition] = tuple(
-            replica_name(node, following.copy_number) if node_of(replica) == node else replica
+            replica_name(node, following.new_generation) if node_of(replica) == node else replica
             for replica in replicas[partition]
         )
     return changed(following, replicas=tuple(replicas))

@@ -75,7 +75,7 @@ class ClusterMap:
     """Added to `version` to number new replicas. A restore and a forced recovery raise it (rule 41)."""
 
     @property
-    def copy_number(self) -> int:
+    def new_generation(self) -> int:
         """The number given to the replicas that this version creates."""
         return self.copy_offset + self.version
 
@@ -97,7 +97,7 @@ class ClusterMap:
         """The nodes that should host a partition, the preferred leader first."""
         return tuple(map(node_of, self.replicas[partition]))
 
-    def copy_at(self, partition: int, node: str) -> int | None:
+    def generation_at(self, partition: int, node: str) -> int | None:
         """The number of the replica that the node should host (`replica_names.generation_of`); None if it
         should host none."""
         for replica in self.replicas[partition]:
@@ -105,7 +105,7 @@ class ClusterMap:
                 return generation_of(replica)
         return None
 
-    def copy_to_begin(self, named: int, kept: int | None) -> int:
+    def generation_to_begin(self, named: int, kept: int | None) -> int:
         """The number of an empty replica that a node begins where this map asks for the number `named`.
         `kept`: the number of the replica that it replaces, if any.
 
@@ -118,10 +118,13 @@ class ClusterMap:
     def with_rows(self, rows: Sequence[Sequence[str]]) -> ClusterMap:
         """The next version, in which these nodes host each partition. A node that already hosts a partition
         keeps its replica; any other starts a new one."""
-        number = self.copy_number + 1
+        number = self.new_generation + 1
         replicas = tuple(
             tuple(
-                replica_name(node, number if (copy := self.copy_at(partition, node)) is None else copy)
+                replica_name(
+                    node,
+                    number if (generation := self.generation_at(partition, node)) is None else generation,
+                )
                 for node in row
             )
             for partition, row in enumerate(rows)

@@ -112,7 +112,11 @@ def _moves(before: ClusterMap, after: ClusterMap, partition: int) -> list[Move]:
 
 def _only_in(cluster: ClusterMap, other: ClusterMap, partition: int) -> list[str]:
     """The nodes whose replica of the partition is in `cluster` and not in `other`."""
-    return [node_of(copy) for copy in cluster.replicas[partition] if copy not in other.replicas[partition]]
+    return [
+        node_of(replica)
+        for replica in cluster.replicas[partition]
+        if replica not in other.replicas[partition]
+    ]
 
 
 def _kept(cluster: ClusterMap) -> Counter[str]:

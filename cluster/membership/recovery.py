@@ -46,7 +46,7 @@ def recovered(now: ClusterMap, lost: Collection[str], entropy: int) -> ClusterMa
     with empty data directories.
 
     The offset rises by a random amount, because the missed versions may include an earlier recovery."""
-    offset = offset_above(now.copy_number) + entropy % _RANDOM_OFFSETS * NUMBERS_PER_OFFSET
+    offset = offset_above(now.new_generation) + entropy % _RANDOM_OFFSETS * NUMBERS_PER_OFFSET
     newest = replace(now, copy_offset=offset)
     for member in now.members:
         if member.id in lost or is_awaited(member):  # an awaited node may have joined in a missed version

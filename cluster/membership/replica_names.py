@@ -2,7 +2,7 @@
 
 A node that loses a replica and fetches the partition again has lost the old replica's votes and
 acknowledgements. The new one therefore gets a different name (RULES.md rules 9 and 39), made of the node id
-and a *replica number* (`copy` in the code): the version of the cluster map that created it::
+and a number, its *generation*: the version of the cluster map that created it::
 
     n2       the replica that n2 has had since the cluster was founded
     n2@17    the replica that n2 started when version 17 of the map gave it the partition
@@ -18,9 +18,9 @@ _BEGAN = "@"
 """A node id cannot contain this character."""
 
 
-def replica_name(node: str, copy: int) -> str:
-    """The name of the node's replica with this number (`ClusterMap.copy_number`)."""
-    return f"{node}{_BEGAN}{copy}" if copy else node
+def replica_name(node: str, generation: int) -> str:
+    """The name of the node's replica with this number (`ClusterMap.new_generation`)."""
+    return f"{node}{_BEGAN}{generation}" if generation else node
 
 
 def node_of(replica: str) -> str:

@@ -194,10 +194,10 @@ class Replica:
         members = [member.id for member in newest.members]
         self.core.adopt(members, newest.replicas, newest.version, self._clock(), renewed=renewed)
 
-    def host(self, state: PartitionState, copy: int) -> None:
-        """Start hosting a partition as replica number `copy`, with an empty log."""
+    def host(self, state: PartitionState, generation: int) -> None:
+        """Start hosting a partition as replica number `generation`, with an empty log."""
         self._applied[state.partition] = state.hard.commit
-        self.core.host(state, copy, self._clock())
+        self.core.host(state, generation, self._clock())
 
     def commit_index(self, partition: int) -> int:
         """The highest index that is committed and readable in storage; 0 if the partition is not hosted

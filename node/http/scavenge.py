@@ -43,7 +43,7 @@ class ScavengeReport(TypedDict):
 
 
 class Scavenging(Protocol):
-    """What these routes need from the node; `node.scavenging` implements it."""
+    """What these routes need from the node; `node.checkpoints` implements it."""
 
     async def start(self) -> dict[str, Any]: ...
 

@@ -90,16 +90,16 @@ class Controller:
         node_id: str,
         loop: asyncio.AbstractEventLoop,
         log: FilteringBoundLogger,
-        highest_copy: int = 0,
+        highest_generation: int = 0,
         *,
         read_bytes_per_s: int,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
-        """`living` returns the members that are up. `highest_copy` is the highest replica number in this
-        node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`. `locate`
-        returns where a member listens."""
+        """`living` returns the members that are up. `highest_generation` is the highest replica number in
+        this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
+        `locate` returns where a member listens."""
         self._locate = locate
-        self._highest_copy = highest_copy
+        self._highest_generation = highest_generation
         self._submit = submit
         self._reconciler = reconciler
         self._began_with = reconciler.map
@@ -138,7 +138,7 @@ class Controller:
                     "changed. Check the cluster's status, then repeat the command",
                     map_version=newest.version,
                 )
-            base = recovery.above_logs(newest, self._highest_copy)
+            base = recovery.above_logs(newest, self._highest_generation)
             changed = make(base)
             if changed == base:
                 return newest
@@ -214,7 +214,7 @@ class Controller:
     def _due(self, present: ClusterMap) -> Change | None:
         """The automatic change that this node should make to the map now, or None."""
         groups = self._groups
-        if present.version and recovery.above_logs(present, self._highest_copy) is not present:
+        if present.version and recovery.above_logs(present, self._highest_generation) is not present:
             return _next_version  # `change` adds the offset
         if not groups.is_leader(present.control):
             return None
@@ -306,7 +306,7 @@ class Eraser:
                 healthy={node for node in up if partition not in self._peers.damaged.get(node, ())},
                 wanted=set(reconciler.map.nodes_of(partition)) - {me},
                 successors=set(successors) - {me},
-                is_named=reconciler.map.copy_at(partition, me) == reconciler.copy_of(partition),
+                is_named=reconciler.map.generation_at(partition, me) == reconciler.generation_of(partition),
                 was_read=was_read,
             )
         )
@@ -323,18 +323,20 @@ class Eraser:
                 )
 
     async def _verify_and_erase(self, partition: int) -> None:
-        copy = self._reconciler.copy_of(partition)
-        if copy is None or self._verdict(partition) is not ErasureStep.READ:
+        generation = self._reconciler.generation_of(partition)
+        if generation is None or self._verdict(partition) is not ErasureStep.READ:
             return
         await self._read_all(partition)
 
         def verdict() -> ErasureStep:
             """The read counts only for the replica that was unused when the read began."""
-            return self._verdict(partition, was_read=self._reconciler.copy_of(partition) == copy)
+            return self._verdict(
+                partition, was_read=self._reconciler.generation_of(partition) == generation
+            )
 
         def renew(now: ClusterMap) -> ClusterMap:
             return (
-                changes.renew(now, partition, self._node_id, copy)
+                changes.renew(now, partition, self._node_id, generation)
                 if verdict() is ErasureStep.RENEW
                 else now
             )

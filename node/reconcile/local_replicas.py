@@ -33,13 +33,15 @@ class LocalReplicas:
         numbers = {
             partition: store.get_meta(f"{_COPY}{partition}") or _NONE for partition in range(partitions)
         }
-        self.kept = {partition: int(copy) for partition, copy in numbers.items() if copy != _NONE}
+        self.kept = {
+            partition: int(generation) for partition, generation in numbers.items() if generation != _NONE
+        }
 
-    def begin(self, copies: Mapping[int, int]) -> None:
+    def begin(self, generations: Mapping[int, int]) -> None:
         """Replace the local data with empty replicas, given as `partition -> number`. Raises `DiskFull`,
         after which the call can be repeated."""
-        self._replace({partition: b"%d" % copy for partition, copy in copies.items()})
-        self.kept.update(copies)
+        self._replace({partition: b"%d" % generation for partition, generation in generations.items()})
+        self.kept.update(generations)
 
     def give_up(self, partitions: Iterable[int]) -> None:
         """Drop the replicas of these partitions. Raises as `begin` does."""
@@ -52,7 +54,7 @@ class LocalReplicas:
         """Apply all changes with one sync. A dozen replicas can end together after members have joined, and
         the node blocks while it waits for the disk."""
         if numbers:
-            meta = {f"{_COPY}{partition}": copy for partition, copy in numbers.items()}
+            meta = {f"{_COPY}{partition}": generation for partition, generation in numbers.items()}
             meta.update({_damage_key(partition): b"" for partition in numbers})
             self._store.drop(*(partition for partition in numbers if partition in self.kept), meta=meta)
 

@@ -40,7 +40,7 @@ class ReplicaHost(Protocol):
 
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None: ...
 
-    def host(self, state: PartitionState, copy: int) -> None: ...
+    def host(self, state: PartitionState, generation: int) -> None: ...
 
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
@@ -52,7 +52,7 @@ class Reconciler:
         self,
         node_id: str,
         present: ClusterMap,
-        copies: LocalReplicas,
+        local: LocalReplicas,
         store: Storage,
         host: ReplicaHost,
         pages: LogReader,
@@ -72,7 +72,7 @@ class Reconciler:
         """
         self.map = present
         self._node_id = node_id
-        self._copies = copies
+        self._local = local
         self._store = store
         self._host = host
         self._pages = pages
@@ -90,9 +90,9 @@ class Reconciler:
         self._checks_behind = 0
         """The number of consecutive checks in which a peer had a newer map."""
 
-    def copy_of(self, partition: int) -> int | None:
+    def generation_of(self, partition: int) -> int | None:
         """The number of this node's replica of the partition, intact or not, or None if it has none."""
-        return self._copies.kept.get(partition)
+        return self._local.kept.get(partition)
 
     def poll(self) -> None:
         """Finish what a crash or a full disk has interrupted. Must be called regularly."""
@@ -152,7 +152,7 @@ class Reconciler:
 
     def _create_replicas(self) -> None:
         """Create the replicas that the map assigns to this node and that it lacks."""
-        missing = [p for p in range(self.map.control + 1) if p not in self._copies.kept]
+        missing = [p for p in range(self.map.control + 1) if p not in self._local.kept]
         self._is_behind = not self._replace(missing)
 
     def released(self, partitions: Iterable[int]) -> None:
@@ -169,7 +169,7 @@ class Reconciler:
         damaged = {
             partition: ()
             for partition, reason in self._damage.found.items()
-            if partition in self._copies.kept
+            if partition in self._local.kept
             and (partition == self.map.control or not reason.startswith(SURPLUS))
         }
         return {**self._released, **damaged}
@@ -185,18 +185,18 @@ class Reconciler:
         """Replace each partition with an empty replica or none, as the map says. False if the disk is
         full."""
         new = {p: number for p in partitions if (number := self._number_to_begin(p)) is not None}
-        gone = [p for p in partitions if p not in new and p in self._copies.kept]
+        gone = [p for p in partitions if p not in new and p in self._local.kept]
         try:
-            self._copies.give_up(gone)
+            self._local.give_up(gone)
             self._forget(gone)
             if gone:
                 self._log.info("dropped replicas that have moved to other nodes", partitions=sorted(gone))
-            self._copies.begin(new)
+            self._local.begin(new)
         except DiskFull:
             return False
         self._forget(new)
-        for partition, copy in new.items():
-            self._host.host(self._store.load(partition), copy)
+        for partition, generation in new.items():
+            self._host.host(self._store.load(partition), generation)
         if new:
             self._log.info("created new replicas", partitions=sorted(new))
         return True
@@ -209,11 +209,11 @@ class Reconciler:
 
     def _number_to_begin(self, partition: int) -> int | None:
         """The number for a new local replica of the partition, or None if this node should have none."""
-        named, kept = self.map.copy_at(partition, self._node_id), self._copies.kept.get(partition)
+        named, kept = self.map.generation_at(partition, self._node_id), self._local.kept.get(partition)
         if named is None and partition == self.map.control:
             # A non-voter still replicates the map. The map assigns it no number, so it chooses one.
-            named = max(self.map.copy_number, (kept or 0) + 1)
-        return None if named is None else self.map.copy_to_begin(named, kept)
+            named = max(self.map.new_generation, (kept or 0) + 1)
+        return None if named is None else self.map.generation_to_begin(named, kept)
 
 
 def _renewed(before: ClusterMap, newest: ClusterMap) -> list[str]:

@@ -128,12 +128,12 @@ def build_member(context: ReplicaContext) -> ServingNode:
     settings, storage, clocks, log = context.settings, context.storage, context.clocks, context.log
     map_store = context.map_store
     present = map_store.map()
-    copies = LocalReplicas(storage, present.partitions + 1)
-    damage = DamagedPartitions(storage, sorted(copies.kept))
+    local = LocalReplicas(storage, present.partitions + 1)
+    damage = DamagedPartitions(storage, sorted(local.kept))
     if present.version == 0 and storage.get_meta(RESTORED):
         _start_history(storage, present, damage.states())
     states = damage.states()
-    core = _build_core(context, present, copies.kept, states)
+    core = _build_core(context, present, local.kept, states)
     cluster_clock = ClusterClock()
     driver = Driver(
         core,
@@ -162,7 +162,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
     reconciler = Reconciler(
         context.node_id,
         present,
-        copies,
+        local,
         storage,
         driver,
         pages,
@@ -242,7 +242,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         scavenger=Scavenger(
             storage,
             driver.replica,
-            copies.kept,
+            local.kept,
             settings.scavenge,
             submit=service.submit,
             quarantine=driver.quarantine,

@@ -196,9 +196,9 @@ class Driver:
         """Apply a newer cluster map. `renewed`: the members that have a new data directory."""
         self._feed(self.replica.adopt, newest, renewed)
 
-    def host(self, state: PartitionState, copy: int) -> None:
-        """Start hosting a partition as replica number `copy`, with an empty log."""
-        self._feed(self.replica.host, state, copy)
+    def host(self, state: PartitionState, generation: int) -> None:
+        """Start hosting a partition as replica number `generation`, with an empty log."""
+        self._feed(self.replica.host, state, generation)
 
     def yield_leadership(self, yields: bool) -> None:
         """With True, lead only where no other node can (the disk is nearly full). False undoes that."""

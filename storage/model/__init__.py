@@ -26,7 +26,6 @@ Modules
     queries        builds appends and reads from the arguments of public calls
     entry          the log record: one batch of appends
     log            the value types of a partition's log: writes, hard state and index rows
-    writes         merges several writes to one partition
     restore_point  where a restore ends each log, and how far it rewinds consumer groups
     restore_deletions what a restore does about the deletions after that point
     history        which continuation of a restored or recovered log a position belongs to

@@ -53,10 +53,10 @@ from allsource.storage.model.log import (
     TagHead,
     TagSlice,
     TermStart,
+    combined,
 )
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.verification import audit
-from allsource.storage.model.writes import combined
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCache, Tail, dropping
 from allsource.storage.rocksdb.checkpoint import take_checkpoint

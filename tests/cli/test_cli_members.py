@@ -283,7 +283,7 @@ def joins(number: int) -> Change:
 
 
 def renews(now: ClusterMap) -> ClusterMap:
-    return changes.renew(now, 0, "n1", now.copy_at(0, "n1") or 0)
+    return changes.renew(now, 0, "n1", now.generation_at(0, "n1") or 0)
 
 
 def members(toy: ToyCluster) -> list[str]:

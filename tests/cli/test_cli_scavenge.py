@@ -131,7 +131,7 @@ async def test_a_partition_that_moved_away_is_erased_from_its_old_node(nodes, tm
         nodes.settings = grown
         await nodes.start("n2")
         reconciler = nodes.running["n1"].parts.participation.member.reconciler
-        await until(lambda: reconciler.copy_of(moved) is None)
+        await until(lambda: reconciler.generation_of(moved) is None)
         await until(lambda: reconciler.map.member("n2").state is MemberState.MEMBER)
         await client.erase(streams[moved])
     capsys.readouterr()

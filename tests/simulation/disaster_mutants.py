@@ -46,7 +46,7 @@ DISASTER_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[objec
     ),
     "names-of-survivors": (
         "A survivor begins a replica under a name that it used and dropped in a lost version",
-        _patched(ClusterMap, "copy_to_begin", lambda _self, named, _kept: named),
+        _patched(ClusterMap, "generation_to_begin", lambda _self, named, _kept: named),
     ),
     "recovered-map-too-old": (
         "A recovered map does not overtake the versions that survivors still use",

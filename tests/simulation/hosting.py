@@ -92,7 +92,7 @@ class Hosting:
             if known is not None:
                 self._node.service.hosts_no_more(partition)
                 self._drop(partition)
-            copy = self.map.copy_to_begin(named, known)
+            copy = self.map.generation_to_begin(named, known)
             self._begin(partition, copy)
             self._node.service.hosts(partition)
             state = self._node.disk.load(partition)
@@ -106,11 +106,11 @@ class Hosting:
         found = {
             partition: copy
             for partition in range(newest.partitions + 1)
-            if (copy := newest.copy_at(partition, self._node.name)) is not None
+            if (copy := newest.generation_at(partition, self._node.name)) is not None
         }
-        known = self.copies.get(newest.control, newest.copy_number if newest.version else 0)
+        known = self.copies.get(newest.control, newest.new_generation if newest.version else 0)
         if newest.control in self.damaged:  # no map names a non-voter, so it renews itself
-            known = max(known + 1, newest.copy_number)
+            known = max(known + 1, newest.new_generation)
         found.setdefault(newest.control, known)
         return found
 

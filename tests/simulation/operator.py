@@ -219,7 +219,7 @@ class Operator:
         copy = node.hosting.copies.get(partition)
         if copy is None or partition in node.hosting.damaged or not self._can_lose(node, partition):
             return
-        if self.map.copy_at(partition, node.name) == copy and len(self.map.replicas[partition]) > 1:
+        if self.map.generation_at(partition, node.name) == copy and len(self.map.replicas[partition]) > 1:
             node.hosting.damage(partition)
             self._change(changes.renew(self.map, partition, node.name, copy))
 

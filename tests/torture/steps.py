@@ -261,8 +261,8 @@ class Steps:
                 for partition in damaged:
                     await reader.log(partition, local=True)
         now = await self._map()
-        kept = [one for one in damaged if before.copy_at(one, node_id) is not None]
-        return all(now.copy_at(one, node_id) != before.copy_at(one, node_id) for one in kept)
+        kept = [one for one in damaged if before.generation_at(one, node_id) is not None]
+        return all(now.generation_at(one, node_id) != before.generation_at(one, node_id) for one in kept)
 
     async def _change(self, name: str, **wish: object) -> None:
         """Retry a change until it succeeds. The cluster may change the map meanwhile, and a node that was

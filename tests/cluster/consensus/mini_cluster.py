@@ -41,7 +41,7 @@ class Node:
         self.released: list[int] = []
         if not joins:
             for partition in range(present.partitions + 1):
-                if (copy := present.copy_at(partition, name)) is not None:
+                if (copy := present.generation_at(partition, name)) is not None:
                     self.disks[partition], self.copies[partition] = Disk(), copy
         self.core = MultiRaft(
             name,
@@ -73,7 +73,7 @@ class Node:
 
     def begin_copies(self, now: int) -> None:
         for partition in range(self.map.partitions + 1):
-            copy = self.map.copy_at(partition, self.name)
+            copy = self.map.generation_at(partition, self.name)
             if copy is None and partition == self.map.control:  # every member replicates it
                 copy = self.map.version
             if copy is not None and partition not in self.disks:

@@ -82,11 +82,11 @@ def test_a_fourth_node_joins_by_itself() -> None:
     assert plan.joins == ("n4",)
     assert len(plan.moves) == 24
     assert {move.to for move in plan.moves} == {"n4"}
-    assert {row for p, row in enumerate(after.replicas) if after.copy_at(p, "n4") is not None}
-    assert {after.copy_at(p, "n4") for p in range(32)} == {None, 1}, (
+    assert {row for p, row in enumerate(after.replicas) if after.generation_at(p, "n4") is not None}
+    assert {after.generation_at(p, "n4") for p in range(32)} == {None, 1}, (
         "it begins its copies with this version"
     )
-    assert {after.copy_at(p, "n1") for p in range(32)} <= {None, 0}, "the others go on with theirs"
+    assert {after.generation_at(p, "n1") for p in range(32)} <= {None, 0}, "the others go on with theirs"
     assert join(after, here(4)) is after, "a retry changes nothing"
     assert states(settle(after))["n4"] is MEMBER
 
@@ -133,7 +133,9 @@ def test_a_leaving_member_that_is_wanted_again_stays() -> None:
     leaving = leave(founded(1, 2, 3, 4), "n4")
     again = apply(leaving, [node(i) for i in range(1, 5)], 3)
     assert states(again)["n4"] is MEMBER
-    assert {again.copy_at(p, "n4") for p in range(32)} == {None, 2}, "what it had may be dropped already"
+    assert {again.generation_at(p, "n4") for p in range(32)} == {None, 2}, (
+        "what it had may be dropped already"
+    )
 
 
 def test_the_last_member_stays() -> None:
@@ -163,8 +165,8 @@ def test_a_new_disk_replaces_the_old_one() -> None:
     awaiting = replace(cluster, "n2", {"n1", "n3"})
     assert awaiting.removed == {"disk-2": 1}
     assert replace(awaiting, "n2", {"n1", "n3"}) is awaiting
-    assert {awaiting.copy_at(p, "n2") for p in range(33)} == {1}, "the map's own partition, too"
-    assert {awaiting.copy_at(p, "n1") for p in range(33)} == {0}
+    assert {awaiting.generation_at(p, "n2") for p in range(33)} == {1}, "the map's own partition, too"
+    assert {awaiting.generation_at(p, "n1") for p in range(33)} == {0}
     plan = difference(cluster, awaiting)
     assert plan.moves[0] == Move(0, "n2", "n2", "n1")
     assert len(plan.moves) == 32
@@ -193,7 +195,7 @@ def test_a_node_that_never_joined_is_forgotten() -> None:
 def test_a_corrupt_replica_is_replaced_by_a_new_one() -> None:
     cluster = founded(1, 2, 3)
     repaired = renew(cluster, 7, "n2", 0)
-    assert [p for p in range(33) if repaired.copy_at(p, "n2") == 1] == [7]
+    assert [p for p in range(33) if repaired.generation_at(p, "n2") == 1] == [7]
     assert renew(repaired, 7, "n2", 0) is repaired, "a retry does not begin a third"
     assert difference(cluster, repaired).moves == (Move(7, "n2", "n2", "n3"),)
     assert "only replica of partition 0" in refusal(lambda: renew(founded(1), 0, "n1", 0))

@@ -35,7 +35,7 @@ def map_versions(first: ClusterMap) -> list[ClusterMap]:
         maps.append(changes.join(maps[-1], member(number)))
     maps.append(changes.lose(maps[-1], "n2"))
     node = maps[-1].nodes_of(0)[0]
-    maps.append(changes.renew(maps[-1], 0, node, maps[-1].copy_at(0, node)))
+    maps.append(changes.renew(maps[-1], 0, node, maps[-1].generation_at(0, node)))
     return maps
 
 
@@ -78,10 +78,10 @@ def test_an_awaited_member_gets_new_names_because_it_may_have_come_in_a_missed_v
 def test_a_survivor_never_begins_an_empty_replica_under_a_number_from_before_the_recovery() -> None:
     newest = recovery.recovered(founding(), ["n1"], 0)
     assigned = {generation_of(name) for name in names(map_versions(founding()) + map_versions(newest))}
-    first = newest.copy_to_begin(newest.copy_at(0, "n2"), None)
-    second = newest.copy_to_begin(newest.copy_at(0, "n2"), first)
+    first = newest.generation_to_begin(newest.generation_at(0, "n2"), None)
+    second = newest.generation_to_begin(newest.generation_at(0, "n2"), first)
     assert len({first, second} - assigned) == 2
-    assert newest.copy_to_begin(newest.copy_at(0, "n1"), None) == newest.copy_at(0, "n1")
+    assert newest.generation_to_begin(newest.generation_at(0, "n1"), None) == newest.generation_at(0, "n1")
 
 
 def test_a_map_without_an_offset_gets_one_only_if_a_log_is_ahead_of_it() -> None:
@@ -98,7 +98,7 @@ def test_an_offset_that_an_older_node_dropped_is_set_above_the_map_s_own_names()
     fields = json.loads(newest.encode())
     del fields["copy_offset"]
     dropped = ClusterMap.decode(json.dumps(fields).encode())
-    assert recovery.above_logs(dropped, dropped.version + 1).copy_offset > newest.copy_number
+    assert recovery.above_logs(dropped, dropped.version + 1).copy_offset > newest.new_generation
 
 
 @pytest.mark.parametrize("change", [changes.replace, changes.take_out])

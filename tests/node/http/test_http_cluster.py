@@ -92,7 +92,7 @@ async def test_members_are_replaced_and_leave(http: Http, controller: ToyControl
     assert (status, body["message"][:8]) == (400, "n2 is up")
     controller.down = {"n2"}
     assert (await ask(http, "replace", {"map_version": 0, "node": "n2"}))[0] == 200
-    assert controller.map.copy_at(0, "n2") == 1
+    assert controller.map.generation_at(0, "n2") == 1
     assert (await ask(http, "remove", {"map_version": 1, "node": "n2", "dead": True}))[0] == 200
     assert controller.map.member("n2") is None
     assert (await ask(http, "remove", {"map_version": 2, "node": "n3"}))[0] == 200

@@ -40,7 +40,7 @@ NEWCOMER = Member("n4", "127.0.0.1", 7044, 8044, replica_id="r4")
 class Case:
     """The controller of n1 in a three-node cluster. This class fakes its stream, reconciler and core."""
 
-    def __init__(self, highest_copy: int = 0) -> None:
+    def __init__(self, highest_generation: int = 0) -> None:
         self.map = changes.with_replica_ids(
             founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"}
         )
@@ -64,7 +64,7 @@ class Case:
             "n1",
             self.loop,
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
-            highest_copy,
+            highest_generation,
             read_bytes_per_s=1 << 30,
         )
 
@@ -295,7 +295,7 @@ async def test_only_the_leader_of_the_control_partition_takes_automatic_steps() 
 
 
 async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any_node() -> None:
-    case = Case(highest_copy=9)
+    case = Case(highest_generation=9)
     case.leads = False
     case.map = replace(case.map, version=1)
     case.versions.append(case.map)
@@ -307,6 +307,6 @@ async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any
 
 
 async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None:
-    case = Case(highest_copy=9)
+    case = Case(highest_generation=9)
     changed = await case.controller.change(lambda now: changes.join(now, NEWCOMER))
-    assert min(filter(None, (changed.copy_at(p, "n4") for p in range(8)))) > 9
+    assert min(filter(None, (changed.generation_at(p, "n4") for p in range(8)))) > 9

@@ -126,7 +126,7 @@ async def test_a_replica_is_renewed_only_while_all_others_are_up():
     assert node.reconciler.map.version == 5
     node.on_read = lambda: node.up.add("n3")
     node.up.add("n3")
-    assert await node.copy() == node.reconciler.map.copy_at(3, "n1") == 6
+    assert await node.copy() == node.reconciler.map.generation_at(3, "n1") == 6
 
 
 async def test_a_second_corrupt_replica_does_not_block_repair_while_the_rest_are_readable():

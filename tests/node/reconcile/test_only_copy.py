@@ -62,7 +62,7 @@ async def test_the_only_replica_stays_although_the_map_has_a_new_number_for_it(t
         n1, alone = member(nodes, "n1"), changes.members_of(nodes.settings)
         for wanted in ([*alone, Member("n2", "127.0.0.1", *free_ports(2))], alone):
             await n1.controller.change(partial(changes.apply, wanted=wanted, replication_factor=1))
-        partition = next(p for p in range(CONTROL) if n1.reconciler.map.copy_at(p, "n1"))
+        partition = next(p for p in range(CONTROL) if n1.reconciler.map.generation_at(p, "n1"))
         before = entries_on_disk(nodes, "n1", partition)
         await find_damage(nodes, "n1", partition)
         await n1.controller.change(lambda now: replace(now, version=now.version + 1))
@@ -89,7 +89,7 @@ async def test_a_corrupt_replica_stays_if_the_others_have_undetected_corruption(
         await until(lambda: any(member(nodes, node).damage.found for node in ("n2", "n3")))
         await until(member(nodes, "n1").controller.eraser.reading.done)
         for node in nodes.running:
-            assert member(nodes, node).reconciler.copy_of(partition) == 0
+            assert member(nodes, node).reconciler.generation_of(partition) == 0
             assert entries_on_disk(nodes, node, partition) > 0
 
 
@@ -100,7 +100,7 @@ async def test_corrupt_replicas_of_the_map_are_replaced_at_a_voter_and_a_non_vot
             await find_damage(nodes, node, CONTROL)
             one = member(nodes, node)
             await until(
-                lambda one=one: one.reconciler.copy_of(CONTROL) and one.replica.commit_index(CONTROL)
+                lambda one=one: one.reconciler.generation_of(CONTROL) and one.replica.commit_index(CONTROL)
             )
             assert one.damage.found == {}
 

@@ -179,7 +179,7 @@ def test_after_a_recovery_a_dropped_replica_does_not_restart_under_its_old_name(
     del case.kept[partition]  # under a version of the map that was lost
     newest = recovered(case.founding, ["n2"], entropy=0)
     case.commit(newest)
-    assert newest.copy_at(partition, "n1") == 0
+    assert newest.generation_at(partition, "n1") == 0
     assert case.kept[partition] > newest.copy_offset
 
 
