@@ -23,11 +23,11 @@ The build fails for code that mypyc cannot compile, or that `lowering` knows it 
 from __future__ import annotations
 
 _BY_FOLDER = {
-    "cluster.budgets": "fair_queue peer_inbox request_inbox time_slices",
-    "cluster.consensus": "balance ballot candidacy environment flow group leadership"
+    "cluster.budgets": "peer_inbox request_inbox time_slices",
+    "cluster.consensus": "balance candidacy environment flow group leadership"
     " link_health log messages multiraft progress quorum reads"
     " reassignment syncs validation",
-    "cluster.membership": "clocks leader_hints liveness registry replica_names router",
+    "cluster.membership": "clocks liveness registry replica_names router",
     "cluster.protocol": "codec fast_decode frames layout message_codec node_session payload session",
     "cluster.shell": "replica",
     "cluster.sockets": "connection",
@@ -38,10 +38,10 @@ _BY_FOLDER = {
     "node.replica": "driver member",
     "node.requests": "context queue service",
     "node.requests.read": "long_polls pages reads",
-    "node.requests.routing": "retries wait_queue",
-    "node.requests.write": "batcher log_view pending responder service_rate",
-    "storage.model": "append chunks entry expected log packing partition recent writes",
-    "storage.reading": "committed entries filters reader rereads runs scans",
+    "node.requests.routing": "wait_queue",
+    "node.requests.write": "batcher log_view pending",
+    "storage.model": "append chunks entry expected log packing partition recent",
+    "storage.reading": "committed entries filters reader runs scans",
     "storage.rocksdb": "batch keys pressure",
 }
 MODULES = frozenset(
