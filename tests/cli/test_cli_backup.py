@@ -32,6 +32,8 @@ from allsource.testing.node import MemoryNode
 from tests.support.backups import Site, events_of
 from tests.support.trading import PARTITIONS, after_billing, config, running, trading
 
+pytestmark = pytest.mark.long
+
 MARKER = "a-customer's-secret"
 
 
@@ -84,6 +86,7 @@ async def test_a_backup_under_load_survives_a_node_and_restores_all_that_was_ack
     assert orders == invoices == list(range(len(orders)))
 
 
+@pytest.mark.smoke
 async def test_a_later_backup_copies_only_what_is_new(site):
     await site.fill(20)
     first = await site.backup()

@@ -75,6 +75,7 @@ def test_the_rate_is_light_and_varies_and_the_ledger_is_mostly_free():
     assert 0.1 < sum(shop.ledger_busy_s(second) > 0 for second in range(1000)) / 1000 < 0.3
 
 
+@pytest.mark.long
 async def test_the_demo_is_bounded_parks_a_payment_and_continues_at_the_next_launch(node, monkeypatch):
     async with node.client() as client:
         group = client.group(shop.GROUP)

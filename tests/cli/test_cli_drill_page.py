@@ -162,6 +162,7 @@ def test_markup_in_any_text_stays_text():
     assert all(MARKUP in page.texts(name) for name in ("li", "dt", "dd"))
 
 
+@pytest.mark.long
 def test_a_long_drill_has_a_small_page_with_its_slowest_round():
     report, timeline = drilled(rounds=1500)
     report.rounds[700].takeover[0] = 0.39

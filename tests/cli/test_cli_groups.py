@@ -15,6 +15,8 @@ from allsource.client import Backoff, Context, Event, HandlerFailed, NewEvent
 from allsource.storage.model.times import TIME_FORMS
 from allsource.testing.node import MemoryNode
 
+pytestmark = pytest.mark.long
+
 Run = Callable[..., str]
 
 

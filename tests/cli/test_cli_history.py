@@ -14,6 +14,8 @@ from allsource.storage.model.append import append_part
 from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands, cli, event, lines
 
+pytestmark = pytest.mark.long
+
 __all__ = ["cli"]
 
 THEN = datetime(2021, 3, 4, 5, 6, 7, tzinfo=UTC)

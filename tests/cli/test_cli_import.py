@@ -22,6 +22,8 @@ from allsource.node.http import json_bodies
 from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands, cli, event, lines
 
+pytestmark = pytest.mark.long
+
 __all__ = ["cli"]
 
 

@@ -59,6 +59,7 @@ def test_each_cluster_has_its_own_id_and_secrets_which_are_not_printed(capsys):
     assert not any(value in said for value in values)
 
 
+@pytest.mark.process
 def test_secrets_are_private_and_ignored_by_git_whatever_the_umask():
     before = os.umask(0)
     try:
@@ -115,6 +116,7 @@ def test_the_token_is_printed_once_and_stored_nowhere(capsys):
     assert (user.name, user.tokens) == ("ada", (read_access_token(text).digest,))
 
 
+@pytest.mark.process
 def test_the_printed_commands_give_each_machine_only_its_own_key(tmp_path, capsys):
     assert run(["init", "my cluster", *HOSTS]) == 0
     steps = [one for one in capsys.readouterr().out.splitlines() if one.startswith(("  cd '", "  tar "))]

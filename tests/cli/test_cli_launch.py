@@ -90,6 +90,7 @@ async def while_running(
         return await running
 
 
+@pytest.mark.process
 async def test_child_output_is_forwarded_and_stop_is_graceful() -> None:
     witness, children = RecordingDisplay(), [child(GOOD, "n1"), child(GOOD, "n2")]
     supervisor = Supervisor(children, witness, restart=False)
@@ -100,6 +101,7 @@ async def test_child_output_is_forwarded_and_stop_is_graceful() -> None:
     assert not any(one.is_up for one in children)
 
 
+@pytest.mark.process
 async def test_a_second_stop_does_not_wait() -> None:
     witness, deaf = RecordingDisplay(), child(DEAF)
     supervisor = Supervisor([deaf], witness, restart=False)
@@ -112,6 +114,7 @@ async def test_a_second_stop_does_not_wait() -> None:
     assert deaf.exit_status == -9
 
 
+@pytest.mark.process
 async def test_the_launch_exits_with_the_reason_when_no_node_can_start() -> None:
     witness, children = RecordingDisplay(), [child(BROKEN, "n1"), child(BROKEN, "n2")]
     async with asyncio.timeout(TIMEOUT_S):
@@ -122,6 +125,7 @@ async def test_the_launch_exits_with_the_reason_when_no_node_can_start() -> None
     assert all_exited_message(children) == "no node could be started"
 
 
+@pytest.mark.process
 async def test_a_child_that_always_fails_is_abandoned_after_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -136,6 +140,7 @@ async def test_a_child_that_always_fails_is_abandoned_after_backoff(
     assert (broken.starts, broken.is_given_up) == (5, True)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("status", [EXIT_LEFT, EXIT_SYNC_FAILED])
 async def test_a_child_that_needs_an_operator_is_abandoned_at_once(
     status: int, capsys: pytest.CaptureFixture[str]
@@ -162,6 +167,7 @@ def test_a_kill_does_not_count_as_a_failure() -> None:
         assert one.failures == failures
 
 
+@pytest.mark.process
 async def test_a_killed_child_is_always_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervising, "_BACKOFF_FIRST_S", 0.01)
     monkeypatch.setattr(supervising, "_BACKOFF_MAX_S", 0.02)
@@ -181,6 +187,7 @@ async def test_a_killed_child_is_always_restarted(monkeypatch: pytest.MonkeyPatc
     assert None not in waits
 
 
+@pytest.mark.process
 async def test_others_continue_when_one_exits_and_is_not_restarted() -> None:
     witness, children = RecordingDisplay(), [child(BROKEN, "n1"), child(GOOD, "n2")]
     supervisor = Supervisor(children, witness, restart=False)
@@ -194,6 +201,7 @@ async def test_others_continue_when_one_exits_and_is_not_restarted() -> None:
     assert alive == [True]
 
 
+@pytest.mark.process
 async def test_warnings_are_kept_and_long_lines_are_split() -> None:
     code = (
         "print('2026-01-01T00:00:00Z [warning  ] disk is slow'); print('[info ] fine');"
@@ -209,6 +217,7 @@ async def test_warnings_are_kept_and_long_lines_are_split() -> None:
     assert talker.last_warning == "last"  # it exited on its own: its last line is the likeliest cause
 
 
+@pytest.mark.process
 async def test_a_killed_child_reports_the_signal_not_its_old_output() -> None:
     code = "import os; print('[warning ] long ago', flush=True); os.kill(os.getpid(), 9)"
     killed = child(code)
@@ -247,6 +256,7 @@ async def answering(node: str, pid: int, asked: list[str], founding_id: str = ""
         await runner.cleanup()
 
 
+@pytest.mark.process
 async def test_a_member_that_the_file_does_not_list_is_polled_until_it_leaves() -> None:
     one = child("pass")
     await Supervisor([one], RecordingDisplay(), restart=False).run()
@@ -266,6 +276,7 @@ async def test_a_member_that_the_file_does_not_list_is_polled_until_it_leaves() 
         await asyncio.gather(watching, return_exceptions=True)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("node", "is_by_hand"), [("n1", True), ("n2", False)])
 async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bool) -> None:
     """The launch also polls nodes that are not its children. A response from a different node is
@@ -287,6 +298,7 @@ async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bo
     assert (one.state, one.was_live) == (ChildState.ENDED, False)
 
 
+@pytest.mark.process
 async def test_a_launch_is_ready_without_the_removed_nodes() -> None:
     witness, here, gone = (
         RecordingDisplay(),
@@ -303,6 +315,7 @@ async def test_a_launch_is_ready_without_the_removed_nodes() -> None:
         await asyncio.gather(watching, running, return_exceptions=True)
 
 
+@pytest.mark.process
 async def test_a_launch_of_two_clusters_is_reported_and_not_ready() -> None:
     witness, one, other = RecordingDisplay(), child(GOOD, "n1"), child(GOOD, "n2")
     running = asyncio.create_task(Supervisor([one, other], witness, restart=True).run())

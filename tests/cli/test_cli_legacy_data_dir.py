@@ -38,6 +38,7 @@ def put_data(directory: Path, cluster_id: str, node_id: str = "n1") -> None:
     claimed.release()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("command", [["node", "--id", "n1"], ["launch"], ["verify", "--id", "n1"]])
 def test_a_node_does_not_start_empty_while_legacy_data_exists(
     file: Path, tmp_path: Path, command: list[str], capsys: pytest.CaptureFixture[str]
@@ -56,6 +57,7 @@ def test_a_node_does_not_start_empty_while_legacy_data_exists(
     assert (tmp_path / "etc/data/shop/n1/FORMAT").exists()
 
 
+@pytest.mark.process
 def test_the_advice_handles_an_existing_empty_directory(
     file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

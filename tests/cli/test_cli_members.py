@@ -324,6 +324,7 @@ def test_nodes_of_the_file_may_join_by_themselves_meanwhile(
     assert json.loads(capsys.readouterr().out)["map_version"] == toy.map.version
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "race"),
     [
@@ -603,6 +604,7 @@ def test_plain_status_counts_partitions_without_a_leader(
     assert "32 of 32 partitions have no owner" in capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["status", "status --json", "cluster status", "cluster status --json"])
 @pytest.mark.parametrize(
     ("changed", "fields", "exit_status"),

@@ -12,6 +12,8 @@ from allsource.testing.node import MemoryNode
 from tests.examples import commands, fenced, page
 from tests.support.imports import Commands, cli
 
+pytestmark = pytest.mark.long
+
 __all__ = ["cli"]
 
 THEN = datetime(2021, 3, 4, 23, 59, 59, 999_999, tzinfo=UTC)

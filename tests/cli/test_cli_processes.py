@@ -57,6 +57,7 @@ def state_of(pid: int) -> str:
     return stat[stat.rindex(")") + 2]
 
 
+@pytest.mark.process
 async def test_a_child_is_killed_reaped_and_started_again(tmp_path: Path) -> None:
     node = await started(SLEEPER, tmp_path)
     assert node.running
@@ -71,6 +72,7 @@ async def test_a_child_is_killed_reaped_and_started_again(tmp_path: Path) -> Non
     kill_all([node])
 
 
+@pytest.mark.process
 async def test_a_paused_child_exists_and_receives_sigterm(tmp_path: Path) -> None:
     node = await started(SLEEPER, tmp_path)
     node.pause()
@@ -83,6 +85,7 @@ async def test_a_paused_child_exists_and_receives_sigterm(tmp_path: Path) -> Non
     assert node.exit_status == -signal.SIGTERM
 
 
+@pytest.mark.process
 async def test_a_child_that_does_not_stop_in_time_is_killed_and_named(tmp_path: Path) -> None:
     deaf = await started(DEAF, tmp_path, "deaf")
     good = await started(SLEEPER, tmp_path, "good")
@@ -90,6 +93,7 @@ async def test_a_child_that_does_not_stop_in_time_is_killed_and_named(tmp_path: 
     assert (deaf.exit_status, good.exit_status) == (-signal.SIGKILL, -signal.SIGTERM)
 
 
+@pytest.mark.process
 async def test_a_child_dies_with_a_parent_that_is_killed() -> None:
     parent = await asyncio.create_subprocess_exec(
         sys.executable, "-c", PARENT, CHILD, stdout=subprocess.PIPE
@@ -103,6 +107,7 @@ async def test_a_child_dies_with_a_parent_that_is_killed() -> None:
     await until(lambda: state_of(child) in ("", "Z", "X"), TIMEOUT_S, "the child to die")
 
 
+@pytest.mark.process
 def test_a_child_whose_parent_is_already_gone_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PARENT_VARIABLE, str(os.getpid() + 1))
     done = subprocess.run(
@@ -167,6 +172,7 @@ def test_a_copied_config_is_the_same_cluster_elsewhere(tmp_path: Path) -> None:
     assert all(node.data_dir.is_relative_to(there) for node in two.nodes)
 
 
+@pytest.mark.process
 async def test_a_running_node_is_found_by_its_port_and_can_be_signalled(tmp_path: Path) -> None:
     config = write_config(tmp_path, ["a"], cluster_name="c", secret="long-enough")
     settings = load_settings(config).nodes[0]
@@ -200,6 +206,7 @@ for _ in range(2):
 """
 
 
+@pytest.mark.process
 async def test_the_drill_never_starts_a_node_that_its_launch_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -82,6 +82,7 @@ except StorageFault as error:
 """
 
 
+@pytest.mark.process
 def test_without_write_permission(tmp_path) -> None:
     as_root = os.geteuid() == 0
     if as_root and not shutil.which("setpriv"):

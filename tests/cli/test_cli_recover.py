@@ -29,6 +29,8 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from tests.cluster.consensus.bench import Bench, entry
 from tests.storage.logs import LogModel
 
+pytestmark = pytest.mark.long
+
 CONTROL = 4
 
 

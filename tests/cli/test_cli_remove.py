@@ -173,6 +173,7 @@ def test_read_and_streams_show_erased_events_and_first_versions(shop: Shop) -> N
     assert [line.count("\t") for line in shop.out.splitlines()] == [3, 2, 2]
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 def test_the_guide_can_be_followed(capsys, monkeypatch) -> None:
     text = page("guides/deleting")

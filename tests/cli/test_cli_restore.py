@@ -34,6 +34,8 @@ from tests.storage.scavenge_contract import ALWAYS, A, Writer, check_lookups
 from tests.support.checkpoints import OLD, PARTITIONS, checkpoint, log_of, write_file
 from tests.support.rocksdb import open_rocks
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
@@ -55,6 +57,7 @@ def opened(file: Path, node: str) -> RocksStorage:
     )
 
 
+@pytest.mark.smoke
 def test_each_partition_gets_its_longest_committed_log(
     tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

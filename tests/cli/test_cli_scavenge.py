@@ -27,6 +27,8 @@ from tests.node.members import streams_in
 from tests.support.nodes import Nodes
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 MARKER = "q8Zr1Lw5Xc7Vb3Nm"
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from allsource.testing.node import MemoryNode
 
+pytestmark = pytest.mark.process
+
 ALLSOURCE = f"{sys.executable} -m allsource"
 
 

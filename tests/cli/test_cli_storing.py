@@ -137,6 +137,7 @@ async def test_an_event_that_belongs_before_stored_ones_does_not_repeat_them(cli
     assert await ids(client, "s") == ids_of(given[::2])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", [1, 2, 3])
 @pytest.mark.parametrize("stored", [(0, 3, 4), (0, 2, 3, 4, 1), (3, 4, 0, 1, 2)])
 async def test_stored_events_are_not_repeated_by_a_later_batch(

@@ -17,6 +17,8 @@ from allsource.storage.model.partition import deletions_stream
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 
+pytestmark = pytest.mark.long
+
 
 class Node(MemoryNode):
     """A node with a deduplication window of the test's choice."""

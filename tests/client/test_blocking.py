@@ -71,6 +71,7 @@ def test_every_call(fake: FakeCluster) -> None:
             list(client.stream("nobody"))
 
 
+@pytest.mark.long
 def test_a_long_stream_is_read_in_batches_and_can_be_left_early(fake: FakeCluster) -> None:
     with BlockingClient(fake["n1"].address, secret=SECRET) as client:
         for first in range(0, 2500, 500):
@@ -190,6 +191,7 @@ def test_closing_a_client_that_is_in_use_leaves_no_caller_waiting(fake: FakeClus
                 end.result(30)
 
 
+@pytest.mark.long
 def test_a_consumer_runs_handlers_in_threads_up_to_its_concurrency_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -231,6 +233,7 @@ threading.Thread(target=work).start()
 """
 
 
+@pytest.mark.process
 def test_a_consumer_keeps_running_after_the_main_thread_ends() -> None:
     with MemoryNode(partitions=1) as node:
         command = (sys.executable, "-c", LATE, node.address, node.secret)

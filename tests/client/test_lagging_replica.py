@@ -12,6 +12,8 @@ from allsource.storage.model.partition import partition_of
 from tests.support.followers import messages
 from tests.support.nodes import Nodes, settings_in, until_caught_up
 
+pytestmark = pytest.mark.long
+
 STREAM = "customer-{7}"
 
 

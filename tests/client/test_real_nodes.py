@@ -32,7 +32,7 @@ from tests.cluster.protocol.wire_samples import zstd_that_claims
 from tests.support.nodes import Nodes, settings_in
 
 __all__ = ["hang_up"]
-pytestmark = pytest.mark.usefixtures("hang_up")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("hang_up")]
 
 ROUNDS = 30
 

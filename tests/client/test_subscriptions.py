@@ -16,6 +16,8 @@ from allsource.client import feed as following
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.support.nodes import Nodes, settings_in
 
+pytestmark = pytest.mark.long
+
 PATIENCE_S = 60.0
 
 

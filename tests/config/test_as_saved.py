@@ -118,6 +118,7 @@ def test_quotes_that_an_env_file_has_left_around_a_secret_get_a_warning(load, qu
     assert (loaded.secret, len(loaded.warnings)) == (f"{quote}{SECRET}{quote}", 1)
 
 
+@pytest.mark.long
 def test_a_config_with_far_too_many_values_is_rejected_before_its_end(faults):
     (fault,) = faults("".join(f"k{number}: v\n" for number in range(50_000)), whole=True)
     assert 0 < fault.line < 25_000

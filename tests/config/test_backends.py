@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 
+import pytest
+
 from allsource.config.backends import BACKENDS
 from allsource.storage.open import BACKENDS as OPENERS
 from scripts.import_graph import modules, where_of
@@ -19,6 +21,7 @@ def test_events_are_in_one_place_at_most() -> None:
         assert traits.survives_restart == (traits.in_data_dir or traits.in_server)
 
 
+@pytest.mark.long
 def test_no_code_compares_a_backend_by_name() -> None:
     breaches = [
         where_of(module.path, node)

@@ -308,6 +308,7 @@ def test_one_error(faults: Faults, text: str, fault: Fault) -> None:
     assert faults(text) == [fault]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "line", "message"),
     [

@@ -27,6 +27,8 @@ from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from tests.support.nodes import Nodes, settings_in
 from tests.waiting import block_calls, until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def _quiet() -> None:

@@ -155,6 +155,7 @@ async def test_nothing_is_held_while_a_leader_cannot_answer(answer):
 # -- checkpoint and restore
 
 
+@pytest.mark.process
 async def test_a_restore_returns_to_one_instant_though_a_node_was_down(tmp_path):
     old, new = config(tmp_path, "old", 4), config(tmp_path, "new", 1)
     async with running(load_settings(old)) as nodes, trading(nodes) as acknowledged:
@@ -176,6 +177,7 @@ async def test_a_restore_returns_to_one_instant_though_a_node_was_down(tmp_path)
     assert orders == invoices == list(range(len(orders)))
 
 
+@pytest.mark.process
 async def test_without_a_cut_no_order_is_left_unhandled(tmp_path):
     """Each node has other partitions, and the group advances between their checkpoints."""
     old, new = config(tmp_path, "old", 2), config(tmp_path, "new", 1)

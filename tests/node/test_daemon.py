@@ -80,6 +80,7 @@ def _owned(view: dict[str, Any]) -> list[int]:
     return [owners.count(node) for node in ("n1", "n2", "n3")]
 
 
+@pytest.mark.long
 async def test_everything_acknowledged_is_there_after_a_restart(three: Nodes) -> None:
     async with three.client() as client:
         for number in range(30):
@@ -94,6 +95,7 @@ async def test_everything_acknowledged_is_there_after_a_restart(three: Nodes) ->
     await three.shows("n1", lambda view: [node["incarnation"] for node in view["nodes"]] == [2] * 3)
 
 
+@pytest.mark.long
 async def test_a_node_stops_and_rejoins(three: Nodes) -> None:
     async with three.client("n1", "n2") as client:
         await three.running["n3"].leave(2.0)
@@ -107,6 +109,7 @@ async def test_a_node_stops_and_rejoins(three: Nodes) -> None:
             assert result.streams[0][2] == 2
 
 
+@pytest.mark.long
 async def test_a_hung_data_connection_is_redialled_although_heartbeats_arrive(tmp_path: Path) -> None:
     """n1 reaches n2 and n3 through proxies. Its data connections go permanently silent but stay open."""
     settings = settings_in(tmp_path, 3)
@@ -247,6 +250,7 @@ async def test_a_config_file_with_more_nodes_does_not_change_an_existing_cluster
     await node.stop()
 
 
+@pytest.mark.long
 async def test_a_late_founder_starts_with_the_same_voters_as_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -329,6 +333,7 @@ main()
 """
 
 
+@pytest.mark.process
 def test_a_start_on_a_full_disk_gives_a_one_line_error_and_its_own_status(tmp_path: Path) -> None:
     """No file may grow, which simulates a full disk."""
     config = tmp_path / "alone.yaml"
@@ -370,6 +375,7 @@ def alone() -> str:
     return CONFIG.format(port=port, http_port=http_port)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_stops_a_node_gracefully(tmp_path: Path, number: signal.Signals) -> None:
     signal.signal(number, signal.SIG_DFL)  # a child inherits an ignored signal from `nohup` or a shell
@@ -410,6 +416,7 @@ main()
 """
 
 
+@pytest.mark.process
 def test_sighup_reloads_the_users_immediately(tmp_path: Path) -> None:
     config, users = tmp_path / "alone.yaml", tmp_path / "users.yaml"
     text = alone()
@@ -439,6 +446,7 @@ def test_sighup_reloads_the_users_immediately(tmp_path: Path) -> None:
         process.stderr.close()
 
 
+@pytest.mark.process
 def test_sighup_reloads_the_certificates(tmp_path: Path) -> None:
     """SIGHUP must not end a node without users. No client connects, since that also triggers a reload."""
     authorities, config = CertificateAuthorities(tmp_path), tmp_path / "alone.yaml"
@@ -476,6 +484,7 @@ main()
 """
 
 
+@pytest.mark.process
 def test_sighup_does_not_end_a_node_that_is_about_to_load_its_users(tmp_path: Path) -> None:
     config = tmp_path / "alone.yaml"
     text = alone()

@@ -177,6 +177,7 @@ def fill(cluster: Cluster, node: str) -> list[int]:
     return tries
 
 
+@pytest.mark.long
 async def test_a_follower_with_a_full_disk_waits_quietly_and_grows_no_buffers() -> None:
     async with Cluster(3) as cluster:
         leader_id = cluster.leader(0).core.node_id
@@ -207,6 +208,7 @@ async def test_a_follower_with_a_full_disk_waits_quietly_and_grows_no_buffers() 
         assert "the log can be written again" in [one["event"] for one in heard.entries]
 
 
+@pytest.mark.long
 async def test_a_leader_with_a_full_disk_forwards_requests() -> None:
     async with Cluster(3) as cluster:
         node = cluster.leader(0).core.node_id

@@ -28,6 +28,8 @@ from tests.support.consumers import Running
 from tests.support.nodes import Nodes
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 STREAM, OTHER = "order-{t}", "other"
 SELECTIONS = [{}, {"stream": STREAM}, {"tag": "t"}, {"prefix": "order-"}]
 

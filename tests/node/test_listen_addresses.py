@@ -91,6 +91,7 @@ async def test_three_nodes_behind_the_mapped_ports_of_one_host(tmp_path):
             assert len((await client.read_stream("s")).events) == 1
 
 
+@pytest.mark.long
 async def test_names_may_resolve_late_and_change(tmp_path, names):
     settings = replace(named(settings_in(tmp_path, 3)), listen="127.0.0.1")
     async with running(settings) as nodes:
@@ -107,6 +108,7 @@ async def test_names_may_resolve_late_and_change(tmp_path, names):
             await nodes.shows(node.id, all_up)
 
 
+@pytest.mark.long
 async def test_a_client_that_reaches_only_its_seed_uses_every_partition(tmp_path, names):
     settings = replace(named(settings_in(tmp_path, 4)), listen="127.0.0.1", replication_factor=3)
     names.addresses = {node.host: ["127.0.0.1"] for node in settings.nodes}

@@ -11,6 +11,8 @@ import pytest
 from allsource.node.daemon import TIMER_SLACK_NS
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
 PROGRAM = """
 from threading import Thread, get_native_id
 from allsource.node.daemon import _shorten_switch_interval

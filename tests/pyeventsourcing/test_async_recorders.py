@@ -45,6 +45,8 @@ from tests.pyeventsourcing import stores
 from tests.pyeventsourcing.events import stored, tracking
 from tests.pyeventsourcing.stores import TIMEOUT_S
 
+pytestmark = pytest.mark.long
+
 
 class Awaited:
     """Wraps an asyncio recorder so that it can replace one of the library's."""

@@ -113,6 +113,7 @@ import allsource.eventsourcing
 """
 
 
+@pytest.mark.process
 def test_a_missing_library_error_says_what_to_install() -> None:
     run = subprocess.run(
         [sys.executable, "-c", WITHOUT_THE_LIBRARY], capture_output=True, text=True, check=False

@@ -21,6 +21,8 @@ from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
 from tests.examples import fenced, page, replaced
 from tests.pyeventsourcing.events import stored
 
+pytestmark = pytest.mark.process
+
 PAGE = page("guides/eventsourcing-library")
 
 

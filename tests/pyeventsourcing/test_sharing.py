@@ -42,6 +42,7 @@ def test_all_leases_of_an_address_share_one_repository(address: str) -> None:
     other.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["memory", "rocksdb"])
 def test_the_repository_closes_with_the_last_lease_and_can_reopen(address: str, place: str) -> None:
     address = address if place == "rocksdb" else "memory://"
@@ -128,6 +129,7 @@ def program(text: str, *arguments: str) -> str:
     return run.stdout
 
 
+@pytest.mark.process
 def test_a_program_that_closes_nothing_still_exits(address: str) -> None:
     text = """
         import sys
@@ -141,6 +143,7 @@ def test_a_program_that_closes_nothing_still_exits(address: str) -> None:
     assert program(text, "memory://") == "[1]\n"
 
 
+@pytest.mark.process
 def test_a_forked_child_reopens_the_repository(address: str) -> None:
     """Web servers create the application, perhaps use it, and then fork their workers."""
     text = """

@@ -4,6 +4,8 @@ import pytest
 
 from tests.releases.builds import FORMAT_1, FORMAT_2, build_of
 
+pytestmark = pytest.mark.tooling
+
 FINDS = "import sys, importlib.util as u; print(*(u.find_spec(name) is not None for name in sys.argv[1:]))"
 
 

@@ -16,6 +16,8 @@ from allsource.storage.repository import open_repository
 from tests.releases.builds import FORMAT_2, RELEASES, build_of
 from tests.releases.stores import Recorded, acknowledged, contents, unpack
 
+pytestmark = pytest.mark.long
+
 OPEN = """
 import asyncio, sys
 from allsource.storage.model.errors import StorageFault

@@ -58,6 +58,7 @@ def test_an_old_name_is_the_new_object(old, new):
         assert find(old) is find(new)
 
 
+@pytest.mark.tooling
 @pytest.mark.parametrize(
     "line",
     [
@@ -103,6 +104,7 @@ def test_a_new_event_works_with_the_functions_for_dataclasses():
     assert msgspec.msgpack.encode(event) == msgspec.msgpack.encode(tuple(event))
 
 
+@pytest.mark.tooling
 def test_blobs_are_those_of_the_release():
     line = "from allsource.storage.events import *; print(encode_blob([NewEvent('T', id=b'i' * 16)]).hex())"
     blob = bytes.fromhex(build_of(FORMAT_1).run("-c", line))
@@ -220,6 +222,7 @@ def test_the_blocking_client_takes_expected(node):
             client.append("s", three(), expected=0)
 
 
+@pytest.mark.tooling
 def test_the_command_takes_expected_and_events_without_data(node):
     def append(*arguments, **how):
         command = [sys.executable, "-m", "allsource.cli", "append", "s", "--node", node.address]
@@ -237,6 +240,7 @@ def test_the_command_takes_expected_and_events_without_data(node):
     assert stored == [("Shipped", b"null")]
 
 
+@pytest.mark.tooling
 def test_a_client_library_of_protocol_1_is_told_to_upgrade(node):
     program = (
         "import sys; from allsource.client import BlockingClient, ConnectionRefused\n"
@@ -251,6 +255,7 @@ def test_a_client_library_of_protocol_1_is_told_to_upgrade(node):
 # -- what 8472666 accepted and 103af6a refused
 
 
+@pytest.mark.tooling
 @pytest.mark.parametrize("value", [{1: "a", None: {2.5: True}}, ["é", "\ud800"]], ids=["keys", "surrogate"])
 def test_json_values_are_stored_as_the_release_stored_them(value):
     line = f"from allsource.client import NewEvent; print(NewEvent.json('T', {value!a}).data.hex())"
@@ -287,6 +292,7 @@ async def test_an_embedded_repository_creates_a_stream_with_a_reserved_name(back
 # -- the client library and the command of 103af6a
 
 
+@pytest.mark.tooling
 def test_the_library_of_103af6a_is_told_that_a_token_has_another_history(node):
     program = (
         "import sys; from allsource.client import BlockingClient, InvalidRequest\n"
@@ -301,6 +307,7 @@ def test_the_library_of_103af6a_is_told_that_a_token_has_another_history(node):
     assert told.strip() == "history_changed"
 
 
+@pytest.mark.tooling
 def test_the_command_of_103af6a_imports_an_export(node, tmp_path, monkeypatch):
     monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
     monkeypatch.chdir(tmp_path)

@@ -49,6 +49,8 @@ from tests.releases.stores import (
 from tests.support.nodes import Nodes, _quiet  # noqa: F401
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 _databases = count()
 
 

@@ -61,6 +61,7 @@ def today():
     return set(done.stdout.splitlines())
 
 
+@pytest.mark.tooling
 @pytest.mark.parametrize("commit", RELEASES)
 def test_everything_that_a_release_offered_is_still_offered(commit, today):
     items, conflicts = recorded(commit), [*CONFLICTS.get(commit, []), RENAMED]

@@ -24,6 +24,8 @@ from allsource.node.daemon import SettingsRefused, start_node
 from tests.releases.builds import FORMAT_1, FORMAT_2, ROOT
 from tests.releases.stores import SETTINGS, unpack
 
+pytestmark = pytest.mark.long
+
 ON_A_LAN = "192.0.2.1"  # never contacted: `running` listens on loopback
 
 

@@ -44,6 +44,7 @@ def release_names() -> dict[str, str]:
     return {commit: name for name, commit in rows}
 
 
+@pytest.mark.tooling
 @pytest.mark.parametrize("commit", RELEASES)
 def test_the_version_is_higher_than_that_of_every_release(commit):
     """Otherwise `pip install --upgrade` succeeds, and leaves the old code in place."""
@@ -59,6 +60,7 @@ def test_the_manual_and_the_changelog_know_this_version_and_every_release():
     assert sections == [VERSION, *(names[commit] for commit in reversed(RELEASES))]
 
 
+@pytest.mark.tooling
 def test_only_the_table_of_releases_names_their_commits():
     command = ["git", "grep", "-l", "-E", "|".join(RELEASES), "--", ":!tests", ":!integration"]
     assert subprocess.check_output(command, cwd=ROOT, text=True).split() == ["docs/operating/upgrades.md"]
@@ -68,6 +70,7 @@ def test_the_chart_and_the_image_have_this_version():
     assert copies(ROOT) == {declared_version(ROOT)} == {VERSION}
 
 
+@pytest.mark.tooling
 def test_one_command_changes_the_version_everywhere(tmp_path):
     for folder in ("deploy", "docs/operating", "scripts"):
         shutil.copytree(ROOT / folder, tmp_path / folder)

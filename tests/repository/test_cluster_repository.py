@@ -125,6 +125,7 @@ def test_a_repository_has_every_parameter_of_the_calls_that_it_shares_with_the_c
         assert client.keys() - {"timestamp"} == repository.keys() - {"appends"}, name
 
 
+@pytest.mark.long
 class TestClusterRepository(RepositoryContract):
     @pytest.fixture
     async def api(self, shared_node: MemoryNode) -> AsyncIterator[EventStreamRepository]:
@@ -138,6 +139,7 @@ class TestClusterRepository(RepositoryContract):
         backend.close()
 
 
+@pytest.mark.long
 class TestClusterDeletion(DeletionContract):
     @pytest.fixture
     def backend(self) -> Iterator[RepositoryBackend]:

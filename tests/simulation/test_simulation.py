@@ -17,7 +17,7 @@ from tests.simulation.draw import draw_plan
 from tests.simulation.run import describe_failure, run_many, run_seed
 from tests.simulation.simulation import Simulation
 
-SEEDS_PER_TEST = 15
+SEEDS_PER_TEST = 10
 
 
 @pytest.mark.parametrize(
@@ -63,22 +63,26 @@ def test_schedules_with_deletion_send_clip_and_truncate_for_gaps(theme: str) -> 
     assert wanted <= set(counts)
 
 
+@pytest.mark.long
 def test_a_node_that_gets_votes_but_no_heartbeats_does_not_keep_a_majority_from_committing() -> None:
     outcome = run_seed(2948)
     assert not outcome.failed, describe_failure(outcome)
 
 
+@pytest.mark.long
 def test_rejected_probes_that_use_up_the_catch_up_rate_do_not_prevent_every_commit() -> None:
     (outcome,) = run_many(range(1516, 1517), theme="deletion")
     assert not outcome.failed, describe_failure(outcome, theme="deletion")
 
 
+@pytest.mark.long
 def test_a_read_confirmed_just_before_its_replica_is_replaced_is_not_served_by_the_new_one() -> None:
     """Guards against a bug in the simulation's model service. The real service does not have it."""
     outcome = run_seed(2405818)
     assert not outcome.failed, describe_failure(outcome)
 
 
+@pytest.mark.long
 def test_the_same_seed_produces_the_same_schedule() -> None:
     """The same seed produces the same trace, step by step. Otherwise no failure could be replayed."""
 

@@ -5,6 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.process
+
 
 def test_no_other_command_loads_cryptography() -> None:
     """Not even the help, for which every command is imported."""

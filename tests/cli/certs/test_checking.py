@@ -132,6 +132,7 @@ def test_a_problem_is_reported_with_its_remedy(cluster: Cluster, name: str) -> N
     assert remedy in line
 
 
+@pytest.mark.long
 def test_renewal_fixes_every_problem_of_a_node(cluster: Cluster) -> None:
     for hurt, _, remedy in FAULTS.values():
         if remedy == RENEW:

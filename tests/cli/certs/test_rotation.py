@@ -15,6 +15,8 @@ from allsource.cli.certs.checking import Peer, mutual_handshake
 from allsource.cli.certs.files import read_certificates
 from tests.cli.certs.conftest import Cluster
 
+pytestmark = pytest.mark.long
+
 NODES = ("n1", "n2", "n3")
 
 

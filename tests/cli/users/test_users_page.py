@@ -12,6 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 
 from allsource.config.load import load_settings
@@ -38,6 +39,7 @@ def shell(lines: str, folder: Path) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.process
 def test_the_sections_can_be_followed(tmp_path: Path) -> None:
     (tmp_path / "config").mkdir()
     file = Path(shutil.copy(ROOT / "config/three-nodes.yaml", tmp_path / "config"))

@@ -23,6 +23,8 @@ from allsource.storage.model.groups import claim_mark, mark_of_group
 from tests.client.consuming.members import caught_up, running
 from tests.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.process
+
 
 class Cluster:
     """One node with one partition, and a client. A restore replaces both."""

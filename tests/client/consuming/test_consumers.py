@@ -342,6 +342,7 @@ async def test_a_replay_requested_without_members_is_done_by_the_next_member(
     assert (handled, await group.parked()) == ([0, 1, 2, 3], [])
 
 
+@pytest.mark.long
 async def test_an_event_that_crashes_its_process_is_identified_and_parked(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -398,6 +399,7 @@ async def test_a_consumer_stops_although_failing_events_fill_its_capacity(client
             await running_one
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stage", ["before it runs", "before it is a member", "at work", "set aside"])
 async def test_a_consumer_stops_while_the_cluster_is_unreachable(stage: str) -> None:
     """Events whose outcome it could not store are delivered to the next member."""
@@ -438,6 +440,7 @@ async def test_a_consumer_stops_while_the_cluster_is_unreachable(stage: str) -> 
             await running
 
 
+@pytest.mark.long
 async def test_a_consumer_stops_during_a_replay_while_the_cluster_is_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -631,6 +634,7 @@ async def test_pause_reset_and_delete(client: Client) -> None:
     assert Counter(handled) == dict.fromkeys(range(8), 3)
 
 
+@pytest.mark.long
 async def test_effects_in_sqlite_are_applied_exactly_once(client: Client, tmp_path: Path) -> None:
     database = sqlite3.connect(tmp_path / "totals.db")
     database.execute("create table seen (number integer)")

@@ -15,6 +15,8 @@ from allsource.client.consuming.retry import RetryAbandoned
 from allsource.testing.node import MemoryNode
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 HEALTHY = {f"job-{number}" for number in range(12)}
 
 

@@ -11,6 +11,8 @@ from allsource.client.consuming.attempts import PLACEHOLDER, without_data
 from allsource.storage.model.events import BINARY, JSON, Event
 from allsource.testing.node import MemoryNode
 
+pytestmark = pytest.mark.long
+
 ONCE = Backoff(attempts=1)
 MARKER = "ada@marker.example"
 

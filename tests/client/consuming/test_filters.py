@@ -14,6 +14,8 @@ from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.long
+
 NARROW, WIDE = ("Paid",), ("Paid", "Refunded")
 
 

@@ -10,6 +10,8 @@ from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 8
 
 

@@ -33,6 +33,8 @@ from allsource.storage.subscriptions.group_records import links_that_count
 from allsource.testing.node import MemoryNode
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 BAD = partition_of("bad", 8)
 
 

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from itertools import count as numbers_from
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -115,6 +116,7 @@ def test_a_user_does_not_compete_with_its_own_forwarded_requests() -> None:
     assert len(forwarded.handed_over) < 4000, "both stand back for another user"
 
 
+@pytest.mark.long
 def test_the_window_admits_only_what_can_finish_soon() -> None:
     """The window admits few large requests, or many small ones."""
     for cost_us, expected in ((WORK_US, LEAST), (WORK_US // 100, 100)):
@@ -149,6 +151,7 @@ def test_no_request_waits_on_a_nearly_idle_node() -> None:
     assert len(UserConnection(node, requests=FIRST // 2).handed_over) == FIRST // 2
 
 
+@pytest.mark.long
 def test_the_window_grows_when_requests_wait_for_the_disk() -> None:
     most = []
     for idle_us in (0, 20_000):

@@ -21,6 +21,8 @@ from allsource.cluster.consensus.messages import (
 from tests.storage.logs import part
 from tests.support.flow import Node
 
+pytestmark = pytest.mark.long
+
 GROUPS, ENTRIES, SIZE = 16, 250, 32_000
 STEP_US = 1_000
 BYTES_PER_STEP = 12_000

@@ -179,6 +179,7 @@ def test_an_overstated_length_allocates_little(bomb: bytes) -> None:
         assert quick_results(bomb) is None
 
 
+@pytest.mark.long
 def test_arrays_have_the_codecs_bounds() -> None:
     page = PartitionPage(1, 1, 1, True, (RUN,) * (LARGE_VALUES_MAX + 1))
     assert quick_results(results_of(page)) is None

@@ -76,6 +76,7 @@ except Unavailable as error:
 """
 
 
+@pytest.mark.process
 def test_a_hung_lookup_does_not_keep_the_process_from_exiting():
     done = subprocess.run(
         [sys.executable, "-c", _EXITS], capture_output=True, text=True, timeout=60, check=True

@@ -229,6 +229,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.process
 async def test_a_killed_process_is_lost_and_refused_at_once() -> None:
     """A failover waits for this report (measured: 5 to 6 ms). It comes within the first few attempts: a
     dying process may still accept one into its backlog, but no long pause is involved."""

@@ -120,6 +120,7 @@ async def test_the_received_bytes_of_a_peers_partial_frame_are_reported(handler:
     await server.close()
 
 
+@pytest.mark.long
 async def test_forwarded_users_are_queued_separately(handler: Recorder) -> None:
     """A forwarded flood delays neither other forwarded users nor local ones. A relayed request never waits
     for a slot, or two nodes could deadlock."""

@@ -72,6 +72,7 @@ async def test_a_certificate_authenticates_as_its_user(
         assert (await http.get(f"{url}/invoice-1/events")).status == 403
 
 
+@pytest.mark.process
 async def test_the_command_line_presents_a_certificate(
     node: NodeSettings, authorities: CertificateAuthorities
 ) -> None:

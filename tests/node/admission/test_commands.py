@@ -102,6 +102,7 @@ def test_an_unknown_token_is_reported(shop: Shop, capsys: pytest.CaptureFixture[
         assert f"[{code}]" in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", COMMANDS, ids=lambda row: row.line)
 def test_a_command_follows_the_matrix(shop: Shop, row: Command, capsys: pytest.CaptureFixture[str]) -> None:
     served, refused = set(), set()

@@ -38,6 +38,8 @@ from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import Nodes, settings_in
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 GRANTS = (grant("read", "append"), grant("ops"))
 
 

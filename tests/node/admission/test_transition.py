@@ -25,6 +25,8 @@ from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import settings_in
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 APPEND = {"expected_version": "any", "events": [{"type": "T", "data": 1}]}
 TOKEN = token_of("orders").text
 

@@ -41,6 +41,7 @@ def audit_rows(page: dict[str, Any]) -> list[tuple[str, ...]]:
     ]
 
 
+@pytest.mark.long
 async def test_an_action_is_readable_on_all_nodes_and_outlives_its_node(three: Nodes) -> None:
     assert (await three.http("n2", "/v1/checkpoints", {"name": "daily"}))[0] == 201
     assert (await three.http("n2", "/v1/checkpoints", {"name": "daily"}))[0] == 409

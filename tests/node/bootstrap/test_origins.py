@@ -29,6 +29,8 @@ from tests.releases.builds import RELEASES
 from tests.releases.stores import CLUSTERS, SETTINGS, unpack
 from tests.support.nodes import DEADLINE_S, Nodes, _quiet, settings_in  # noqa: F401
 
+pytestmark = pytest.mark.long
+
 APPEND = {"expected_version": "any", "events": [{"type": "T", "data": 1}]}
 
 

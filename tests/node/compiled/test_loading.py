@@ -13,6 +13,8 @@ import pytest
 from allsource.node.compiled import building, loading
 from allsource.node.compiled.modules import LIBRARY
 
+pytestmark = pytest.mark.process
+
 USE = (
     "from allsource.node.compiled import loading; loading.use();"
     "from allsource.storage.model import entry; print(loading.is_used(), entry.__file__[-2:])"

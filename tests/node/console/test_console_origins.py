@@ -163,6 +163,7 @@ async def statuses(nodes: Nodes, origin: str) -> list[int]:
         ]
 
 
+@pytest.mark.long
 async def test_a_dead_member_is_accepted_until_it_is_removed(tmp_path):
     async with running(tmp_path, 4) as nodes:
         origin = f"http://localhost:{nodes.settings.node('n4').http_port}"

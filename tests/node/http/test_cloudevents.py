@@ -338,6 +338,7 @@ BOMBS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", BOMBS)
 def test_a_bomb_is_rejected_in_bounded_memory(name: str) -> None:
     body = BOMBS[name]

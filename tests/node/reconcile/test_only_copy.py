@@ -18,6 +18,8 @@ from allsource.storage.model.errors import Corrupt
 from tests.node.members import streams_in, until
 from tests.support.nodes import Nodes, settings_in
 
+pytestmark = pytest.mark.long
+
 CONTROL = 8
 
 

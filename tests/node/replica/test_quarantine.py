@@ -270,6 +270,7 @@ async def test_a_leader_names_its_successor_before_it_goes_silent() -> None:
 # -- on a disk
 
 
+@pytest.mark.long
 async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3))

@@ -73,6 +73,7 @@ def check_reads(writer, pages, limit):
             assert sent <= {event.data for event in live}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_reads_show_the_live_events_before_during_and_after_scavenging(seed):
     writer = Writer(MemoryStorage(partition_count=PARTITIONS), seed)

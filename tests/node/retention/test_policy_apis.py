@@ -234,6 +234,7 @@ def test_status_names_the_group_that_holds_retention_back(node, capsys, monkeypa
     assert " 3 " in line
 
 
+@pytest.mark.long
 def test_status_and_metrics_name_parked_events_as_the_cause(node, capsys, monkeypatch):
     async def park_and_expire():
         async with node.client() as client:

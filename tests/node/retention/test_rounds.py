@@ -270,6 +270,7 @@ async def test_a_policy_is_refused_until_all_members_support_deletion():
         assert cluster.storages["n1"].head(partition_of(POLICY_STREAM, PARTITIONS), POLICY_STREAM) is None
 
 
+@pytest.mark.long
 async def test_the_log_stops_growing_under_max_age(monkeypatch):
     monkeypatch.setattr(service.Retention, "poll", lambda self: None)  # its records depend on timing
     async with Cluster(1) as cluster:

@@ -31,6 +31,7 @@ class TestMemoryDeletion(DeletionContract):
         return MemoryRepositoryBackend()
 
 
+@pytest.mark.long
 class TestRocksDeletion(DeletionContract):
     @pytest.fixture
     def backend(self, tmp_path: Path) -> RepositoryBackend:
@@ -72,6 +73,7 @@ async def test_no_file_holds_removed_data_after_scavenging(tmp_path, operation, 
         assert [event.data for event in await events.read_stream("order{1}")] == [kept] * 3
 
 
+@pytest.mark.long
 async def test_an_open_store_expires_and_scavenges_by_itself(tmp_path, monkeypatch):
     tasks = asyncio.all_tasks()
     async with open_repository(f"rocksdb://{tmp_path}") as events:
@@ -165,6 +167,7 @@ async def test_no_read_shows_a_deletion_before_it_is_durable(tmp_path, monkeypat
         assert found[3:6] == [[], [], []]
 
 
+@pytest.mark.long
 async def test_reads_stay_correct_while_the_log_is_rewritten(monkeypatch):
     monkeypatch.setattr(scavenge, "STEP_BYTES", 1024)
     monkeypatch.setattr(scavenging, "_WORK_S", 0)
