@@ -40,6 +40,7 @@ from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.retention.service import Retention
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.printable import pluralize
 
 _UNJOINED_PEER_STATE = SUSPECT
 """The state that a node reports for its peers before it has joined."""
@@ -285,10 +286,12 @@ class NodeStatus:
         here = [p for p in unavailable if p in member.core.groups and p not in lost]
         faults = []
         if here:
-            faults.append(f"no leader is known for {len(here)} partition(s) hosted here: {_listed(here)}")
+            count = pluralize(len(here), "partition")
+            faults.append(f"no leader is known for {count} hosted here: {_listed(here)}")
         if lost:
+            count = pluralize(len(lost), "partition has", "partitions have")
             faults.append(
-                f"{len(lost)} partition(s) have no leader, and all their replicas are new: {_listed(lost)}."
+                f"{count} no leader and only new replicas: {_listed(lost)}."
                 " If every earlier replica is lost, see allsource unsafe-recover"
             )
         if not faults and len(unavailable) == self._settings.partitions:

@@ -25,6 +25,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import NO_LIMITS, LimitName, Limits, User
 from allsource.storage.model.errors import AllsourceError, Overloaded
+from allsource.storage.model.printable import pluralize
 
 _RATES: tuple[LimitName, ...] = ("events_per_s", "bytes_per_s")
 
@@ -65,8 +66,8 @@ class Accounts:
         if limit is not None and account.connections >= limit:
             self._refused("connections")
             return Overloaded(
-                f"user {name} has {account.connections} connections to this node, and may have {limit}; "
-                "close one, or use another node",
+                f"user {name} has {pluralize(account.connections, 'connection')} to this node, and may "
+                f"have {limit}; close one, or use another node",
                 limit="connections",
                 retry_after_ms=CONNECT_AGAIN_MS,
             )
