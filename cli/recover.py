@@ -410,5 +410,5 @@ def _map_in(storage: Storage, control: int) -> ClusterMap | None:
     if head is None:
         return None
     (entry,) = storage.entries_at(control, [head.index])
-    placed = [one for one in entry.placed() if one.part.stream == CONTROL_STREAM][-1]
+    placed = [one for one in entry.located_parts() if one.part.stream == CONTROL_STREAM][-1]
     return ClusterMap.decode(unpack_chunks(entry.chunks(placed))[-1][2])

@@ -78,7 +78,7 @@ class ToyStore:
         result = log.append(request)
         if not result.duplicate:
             entry, time_us = log.entries[-1], START_US + len(log.entries) - 1
-            for placed in entry.placed():
+            for placed in entry.located_parts():
                 version, position, number = (
                     placed.part.first_version,
                     placed.first_position,

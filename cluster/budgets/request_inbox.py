@@ -48,7 +48,7 @@ Batch = list[tuple[int, int, Request]]
 """Valid requests, each as `(request_id, timeout_ms, request)`."""
 
 
-class Connection(Protocol):
+class CallerConnection(Protocol):
     """What a `RequestInbox` needs from its connection."""
 
     closing: bool
@@ -96,7 +96,7 @@ class RequestInbox:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: CallerConnection,
         scheduler: TimeSlices,
         in_flight_max: int | None,
         share: UserWindow | None = None,

@@ -69,13 +69,18 @@ class Group:
     collects it with the `take_` methods."""
 
     def __init__(
-        self, state: PartitionState, reader: EntryReader, environment: Environment, now: int, copy: int = 0
+        self,
+        state: PartitionState,
+        reader: EntryReader,
+        environment: Environment,
+        now: int,
+        replica_generation: int = 0,
     ) -> None:
-        """`copy` is the number of this node's replica."""
+        """`replica_generation` is the number of this node's replica."""
         self.partition = state.partition
         self.node_id = environment.node_id
-        self.copy = copy
-        self.replica = replica_name(self.node_id, copy)
+        self.replica_generation = replica_generation
+        self.replica = replica_name(self.node_id, replica_generation)
         self.term, self.vote, self.commit = state.hard
         self.role = Role.FOLLOWER
         self.leader: str | None = None
@@ -140,7 +145,7 @@ class Group:
         """
         check_commit(line)
         if self.leadership is not None:
-            self.leadership.keeps(sender, replica_name(sender, line.copy), now)
+            self.leadership.keeps(sender, replica_name(sender, line.replica_generation), now)
         if line.term > self.term:
             check_term(line.term, self.term, self.partition)
             if line.leader == sender:
@@ -161,7 +166,7 @@ class Group:
     def _on_follower_heartbeat(
         self, leadership: Leadership, sender: str, line: GroupStatus, now: int
     ) -> None:
-        replica = replica_name(sender, line.copy)
+        replica = replica_name(sender, line.replica_generation)
         if line.leader == self.node_id:
             leadership.heard(replica, now)
         if leadership.arrived(replica, line.last, now):
@@ -306,13 +311,13 @@ class Group:
                 # A sole voter's own vote decides, so it must be durable first (rule 1): after a crash, we
                 # could otherwise forget the term and lead it twice. The vote comes back to us like a
                 # peer's.
-                own_vote = VoteReply(self.partition, term, True, pre, self.copy)
+                own_vote = VoteReply(self.partition, term, True, pre, self.replica_generation)
                 self.durable_out.append((self.node_id, own_vote))
                 self.deadline = NEVER
             return
         last_index, last_term = self.log.last_index, self.log.last_term
         request = RequestVote(
-            self.partition, term, last_index, last_term, pre, self._transferred, self.copy
+            self.partition, term, last_index, last_term, pre, self._transferred, self.replica_generation
         )
         for peer in self.other_voters():
             self.durable_out.append((peer, request))
@@ -347,7 +352,7 @@ class Group:
             return
         if sender != self.node_id:
             self._environment.link_moved(sender, now)
-        self._ballot.cast(replica_name(sender, reply.copy), granted=reply.granted)
+        self._ballot.cast(replica_name(sender, reply.replica_generation), granted=reply.granted)
         if self._ballot.is_won(self.log.configuration):
             self._won(now)
         elif self._ballot.is_lost(self.log.configuration):
@@ -378,7 +383,7 @@ class Group:
         if not request.pre and request.term > self.term:
             self._follow(request.term, None, now)
         current = self.log.is_current(request.last_index, request.last_term)
-        candidate = replica_name(sender, request.copy)
+        candidate = replica_name(sender, request.replica_generation)
         free = request.pre or self.vote in ("", candidate)
         if current and free:
             if not request.pre:
@@ -404,7 +409,9 @@ class Group:
 
     def _answer_vote(self, sender: str, request: RequestVote, *, granted: bool) -> None:
         term = request.term if granted else self.term
-        self.durable_out.append((sender, VoteReply(self.partition, term, granted, request.pre, self.copy)))
+        self.durable_out.append(
+            (sender, VoteReply(self.partition, term, granted, request.pre, self.replica_generation))
+        )
         self._environment.touch(self.partition)
 
     def _enter_term(self, term: int, vote: str) -> None:
@@ -549,11 +556,15 @@ class Group:
             if isinstance(last, AppendReply) and last.accepted and last.term == self.term:
                 last.index = max(last.index, index)  # one reply to all appends of an iteration
                 return
-        out.append((sender, AppendReply(self.partition, self.term, True, index, 0, 0, self.copy)))
+        out.append(
+            (sender, AppendReply(self.partition, self.term, True, index, 0, 0, self.replica_generation))
+        )
         self._environment.touch(self.partition)
 
     def _refuse_append(self, sender: str, prev_index: int, index: int, hint_term: int) -> None:
-        reply = AppendReply(self.partition, self.term, False, index, hint_term, prev_index, self.copy)
+        reply = AppendReply(
+            self.partition, self.term, False, index, hint_term, prev_index, self.replica_generation
+        )
         self.durable_out.append((sender, reply))
         self._environment.touch(self.partition)
 
@@ -653,7 +664,7 @@ class Group:
         leadership = self.leadership
         if leadership is None or reply.term < self.term:
             return
-        progress = leadership.progress.get(replica_name(sender, reply.copy))
+        progress = leadership.progress.get(replica_name(sender, reply.replica_generation))
         if progress is None:
             return
         check_reply(reply, self.log.last_index)

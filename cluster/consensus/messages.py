@@ -40,7 +40,7 @@ class RequestVote(NativeStruct):
     last_term: Natural
     pre: bool
     transfer: bool
-    copy: Natural = 0
+    replica_generation: Natural = 0
     """The candidate's replica number (`membership.replica_names`). The vote is for this replica only."""
 
 
@@ -51,7 +51,7 @@ class VoteReply(NativeStruct):
     term: Natural
     granted: bool
     pre: bool
-    copy: Natural = 0
+    replica_generation: Natural = 0
     """The voter's replica number. Only the replica that the configuration names counts."""
 
 
@@ -87,7 +87,7 @@ class AppendReply(NativeStruct):
     index: Natural
     hint_term: Natural
     prev_index: Natural = 0
-    copy: Natural = 0
+    replica_generation: Natural = 0
     """The sender's replica number. The reply says nothing about another replica on the same node."""
 
 
@@ -120,7 +120,8 @@ class ReadRoundReply(NativeStruct):
 
     round: Natural
     groups: list[tuple[Natural, Natural, Natural]]
-    """`(partition, term, copy)`: the first two from the request, and the sender's replica number."""
+    """`(partition, term, replica_generation)`: the first two from the request, and the sender's replica
+    number."""
 
 
 class Echo(NativeStruct):
@@ -170,7 +171,7 @@ class GroupStatus(NamedTuple):
     wants: bool = False
     """The sender asks for the leadership: in its own view it is the preferred leader, and it exchanges
     heartbeats with a majority of the voters in both directions (rule 36)."""
-    copy: Natural = 0
+    replica_generation: Natural = 0
     """The sender's replica number (`membership.replica_names`)."""
     settled: bool = False
     """The sender leads, and the committed voters are those that its newest map names."""

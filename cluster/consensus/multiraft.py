@@ -84,7 +84,7 @@ class MultiRaft(Environment):
         seed: int,
         now: int,
         replicas: Sequence[Sequence[str]] | None = None,
-        copies: Mapping[int, int] | None = None,
+        generations: Mapping[int, int] | None = None,
         map_version: int = 0,
     ) -> None:
         """Start the groups from their stored `states`, one for each partition that this node hosts.
@@ -97,7 +97,7 @@ class MultiRaft(Environment):
           34).
         * `replicas`: the rows of the cluster map of `map_version` (see `adopt`). If None, placement is
           fixed and there is no control group.
-        * `copies`: this node's replica number for each partition where it is not 0.
+        * `generations`: this node's replica number for each partition where it is not 0.
         """
         self.node_id = node_id
         self.config = config
@@ -125,11 +125,11 @@ class MultiRaft(Environment):
         self._moves = Reassignments(node_id, partition_count)
         if replicas is not None:
             self._take_map(members, replicas, map_version)
-        copies = copies or {}
+        generations = generations or {}
         missing = [
             partition
             for partition in self.registry.hosted_by(node_id)
-            if partition not in states and (partition in copies or self._is_named(partition, 0))
+            if partition not in states and (partition in generations or self._is_named(partition, 0))
         ]
         self.damaged: dict[str, tuple[int, ...]] = {node_id: tuple(missing)}
         """By node, the partitions that it should host but does not, because its replica is corrupt."""
@@ -152,9 +152,9 @@ class MultiRaft(Environment):
         self._reader = reader
         self._released: list[int] = []
         for partition in sorted(states):
-            self.groups[partition] = self._begin(states[partition], copies.get(partition, 0), now)
+            self.groups[partition] = self._begin(states[partition], generations.get(partition, 0), now)
         for partition, group in self.groups.items():
-            if not (group.copy or group.log.last_index or map_version):
+            if not (group.replica_generation or group.log.last_index or map_version):
                 self._bootstrap(group)
                 self.touch(partition)
             self._note_voters(group)
@@ -162,8 +162,8 @@ class MultiRaft(Environment):
         self._balance = Balance(node_id, self.groups, self.registry, config)
         self._rounds = ReadRounds(self.groups, config.heartbeat_us, incarnation)
 
-    def _begin(self, state: PartitionState, copy: int, now: int) -> Group:
-        return Group(state, self._reader, self, now, copy)
+    def _begin(self, state: PartitionState, replica_generation: int, now: int) -> Group:
+        return Group(state, self._reader, self, now, replica_generation)
 
     # ------------------------------------------------------------------ Environment, for the groups
 
@@ -277,7 +277,7 @@ class MultiRaft(Environment):
         so to us it is still the leader."""
         groups = self.groups
         agreed = [
-            (p, term, groups[p].copy)
+            (p, term, groups[p].replica_generation)
             for p, term in request.groups
             if p in groups and groups[p].term == term
         ]
@@ -584,14 +584,14 @@ class MultiRaft(Environment):
         for group in self.groups.values():
             group.peer_left(peer, now)
 
-    def host(self, state: PartitionState, copy: int, now: int) -> None:
-        """Start hosting a partition that the map assigns to this node, as replica number `copy`. The
-        replica gets its log from the leader, and does not campaign or count toward a quorum until that log
-        makes it a voter."""
+    def host(self, state: PartitionState, replica_generation: int, now: int) -> None:
+        """Start hosting a partition that the map assigns to this node, as replica number
+        `replica_generation`. The replica gets its log from the leader, and does not campaign or count
+        toward a quorum until that log makes it a voter."""
         self._now = now
         partition = state.partition
         assert partition not in self.groups, f"partition {partition} is kept already"
-        self.groups[partition] = self._begin(state, copy, now)
+        self.groups[partition] = self._begin(state, replica_generation, now)
         self._damaged = [damage for damage in self._damaged if damage.partition != partition]
         self._set_damaged(set(self.damaged[self.node_id]) - {partition})
 
@@ -603,10 +603,10 @@ class MultiRaft(Environment):
         self._beat_now = True
         self.wake_at(self._now)
 
-    def _is_named(self, partition: int, copy: int) -> bool:
+    def _is_named(self, partition: int, replica_generation: int) -> bool:
         """Whether the map, if there is one, assigns this replica to this node."""
         target = self._moves.target(partition)
-        return not target or replica_name(self.node_id, copy) in target
+        return not target or replica_name(self.node_id, replica_generation) in target
 
     def voting_nodes(self) -> dict[int, set[str]]:
         """The nodes that vote, by the log of each partition in which this node votes."""
@@ -820,7 +820,7 @@ class MultiRaft(Environment):
             group.commit,
             group.log.last_index,
             may_lead and self._balance.wants(group, self._now),
-            group.copy,
+            group.replica_generation,
             self._moves.is_settled(group),
         )
 

@@ -175,14 +175,14 @@ class ReadRounds:
         round_ = self._rounds.get(reply.round)
         if round_ is None:
             return False
-        for partition, term, copy in reply.groups:
+        for partition, term, replica_generation in reply.groups:
             share = round_.shares.get(partition)
             group = self._groups.get(partition)
             if share is None or group is None or term != share.term:
                 continue
             if group.leadership is None or group.term != term:
                 continue
-            replica = replica_name(sender, copy)
+            replica = replica_name(sender, replica_generation)
             group.leadership.heard(replica, now)
             share.agreed.add(replica)
             if has_majority(group.log.configuration, share.agreed):

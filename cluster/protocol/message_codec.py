@@ -139,7 +139,7 @@ def encode_message(message: Message) -> bytes:
                 message.index,
                 message.hint_term,
                 message.prev_index,
-                message.copy,
+                message.replica_generation,
             ]
         )
     layout = _BY_CLASS[type(message)]

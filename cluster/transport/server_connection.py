@@ -247,7 +247,7 @@ class ServerConnection(Connection[ServerEvent]):
         self._server.ended(self)
         self._notify_drained()
 
-    # -- requests (`request_inbox.Connection`)
+    # -- requests (`request_inbox.CallerConnection`)
 
     def requests_in(self, payload: Payload) -> list[RequestItem]:
         """The requests in a client's frame; raises `ProtocolError`."""

@@ -38,9 +38,9 @@ from allsource.storage.model.groups import group_owning, owner_of_mark
 from allsource.storage.model.partition import (
     DELETIONS,
     GROUPS,
-    OWN,
     POLICY_STREAM,
     STREAM_ID_BYTES_MAX,
+    SYSTEM_PREFIX,
     tag_of,
 )
 
@@ -77,7 +77,7 @@ def denied(user: User, lack: MissingGrant) -> AccessDenied:
 def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
     for part in request.parts:
         stream = part.stream
-        if stream[:1] == OWN:
+        if stream[:1] == SYSTEM_PREFIX:
             if stream.startswith(DELETIONS):
                 return _deletion(rights, request, stream)
             group = group_owning(stream)
@@ -109,7 +109,7 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
     if command is None:
         return MissingGrant("append", "the system stream", records)
     stream = command.stream
-    if stream[:1] == OWN:
+    if stream[:1] == SYSTEM_PREFIX:
         return MissingGrant("delete", "the system stream", stream)
     if not rights.delete_streams.covers(stream):
         return MissingGrant("delete", "stream", stream)
@@ -122,7 +122,7 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
 
 def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:
     stream = request.stream
-    if stream[:1] == OWN:
+    if stream[:1] == SYSTEM_PREFIX:
         if stream == POLICY_STREAM and "ops" not in rights.roles:
             return None if "delete" in rights.roles else MissingGrant("delete")
         if stream.startswith(DELETIONS) and _is_lookup(request) and rights.roles & {"read", "append"}:
@@ -157,7 +157,7 @@ def _has_nothing(rights: Rights) -> bool:
 def _read_all(rights: Rights, request: ReadPartition | ListStreams | ReadLag) -> MissingGrant | None:
     """Check access to all streams with the prefix."""
     prefix = request.prefix
-    if prefix[:1] == OWN:
+    if prefix[:1] == SYSTEM_PREFIX:
         return _read_all_own(rights, prefix)
     if rights.read_streams.covers_all(prefix):
         return None

@@ -41,7 +41,7 @@ from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
 from allsource.node.admission.users import LIMIT_KINDS, Limits, User, Users
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.partition import OWN, check_beginning
+from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
 
 BYTES_MAX = 1 << 20
 """Enough for a few thousand users, which take about a second to parse, off the event loop."""
@@ -218,7 +218,9 @@ class _Reader:
                 patterns.append(text)
             else:
                 self._fault(
-                    entry, f"{key}[{i}]", f"a name, or a prefix followed by *; it must not begin with {OWN}"
+                    entry,
+                    f"{key}[{i}]",
+                    f"a name, or a prefix followed by *; it must not begin with {SYSTEM_PREFIX}",
                 )
         if isinstance(listed, Items) and not listed.items:  # it would cover everything
             message = "is empty; allowed: at least one. Leave the key out to cover everything"
@@ -258,4 +260,4 @@ def _is_pattern(text: str) -> bool:
         check_beginning(text, "a pattern")
     except InvalidRequest:
         return False
-    return bool(text) and text[0] != OWN and "*" not in text[:-1]
+    return bool(text) and text[0] != SYSTEM_PREFIX and "*" not in text[:-1]

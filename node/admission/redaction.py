@@ -33,11 +33,11 @@ from allsource.storage.model.chunks import Chunk, pack_events
 from allsource.storage.model.deletions import record_in
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.partition import DELETIONS, OWN, tag_of
+from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX, tag_of
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
-_AFTER_SYSTEM_STREAMS = f"{OWN}\U0010ffff"
+_AFTER_SYSTEM_STREAMS = f"{SYSTEM_PREFIX}\U0010ffff"
 """Sorts after the name of every system stream."""
 _INSTRUMENTS: dict[str, Any] = {
     "stored_bytes": 0,
@@ -60,7 +60,7 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
         return reply  # an admin needs to see the progress of moves
-    if isinstance(request, ReadPartition | ListStreams) and request.prefix[:1] == OWN:
+    if isinstance(request, ReadPartition | ListStreams) and request.prefix[:1] == SYSTEM_PREFIX:
         return reply  # the user asked for system streams and was authorized
 
     return lambda outcome: reply(redact(outcome))
@@ -76,8 +76,10 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
         if any(map(_is_hidden, slices)):
             return outcome._replace(slices=tuple(map(_blank, slices)))
     elif isinstance(outcome, StreamsPage):
-        visible = [info for info in outcome.infos() if info.stream[:1] != OWN]
-        next_after = _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == OWN else outcome.next_after
+        visible = [info for info in outcome.infos() if info.stream[:1] != SYSTEM_PREFIX]
+        next_after = (
+            _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == SYSTEM_PREFIX else outcome.next_after
+        )
         return StreamsPage.of(outcome.partition, visible, next_after)
     elif isinstance(outcome, ClusterView):
         return ClusterView(_public_status(outcome.value))
@@ -93,14 +95,14 @@ def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Resul
 
 
 def _may_read(rights: Rights, stream: str) -> bool:
-    if stream[:1] == OWN:
+    if stream[:1] == SYSTEM_PREFIX:
         return False
     tag = tag_of(stream)
     return rights.read_streams.covers(stream) or (tag != "" and rights.read_tags.covers(tag))
 
 
 def _is_hidden(piece: ChunkSlice) -> bool:
-    return piece.stream[:1] == OWN and not piece.stream.startswith(DELETIONS)
+    return piece.stream[:1] == SYSTEM_PREFIX and not piece.stream.startswith(DELETIONS)
 
 
 def _blank(piece: ChunkSlice) -> ChunkSlice:

@@ -47,7 +47,7 @@ from allsource.node.http.shapes import (
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event
 from allsource.storage.model.json_text import is_json
-from allsource.storage.model.partition import OWN, is_unlisted, tag_of
+from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
 from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"
@@ -205,7 +205,7 @@ def _continuation(page: StreamPage | PartitionPage | TagPage) -> dict[str, int |
 def _wanted(page: StreamPage | PartitionPage | TagPage, asked: PageRead) -> list[Event]:
     """The page's events. A partition shows its deletion records only for a prefix of system streams."""
     events = of_types(page.events(), asked.types, asked.not_types)
-    if isinstance(asked, ReadPartition) and asked.prefix[:1] != OWN:
+    if isinstance(asked, ReadPartition) and asked.prefix[:1] != SYSTEM_PREFIX:
         return [event for event in events if not is_unlisted(event.stream)]
     return events
 

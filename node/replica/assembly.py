@@ -289,7 +289,7 @@ def _founding_history(context: ReplicaContext) -> int:
 def _build_core(
     context: ReplicaContext,
     present: ClusterMap,
-    copies: Mapping[int, int],
+    generations: Mapping[int, int],
     states: Mapping[int, PartitionState],
 ) -> MultiRaft:
     settings = context.settings
@@ -309,7 +309,7 @@ def _build_core(
         replication_factor=present.replication_factor,
         partition_count=present.partitions,
         replicas=present.replicas,
-        copies=copies,
+        generations=generations,
         map_version=present.version,
         incarnation=context.storage.identity.incarnation,
         seed=context.seed,

@@ -45,7 +45,7 @@ class SubmitSystem(Protocol):
         timeout_ms: int,
         forwarded: bool,
         reply: Reply,
-        own: bool,
+        is_system: bool,
     ) -> None: ...
 
 
@@ -74,16 +74,21 @@ class PendingResult:
 async def call(submit: SubmitSystem, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
     """Submit a request and return its result, of type `kind`. Raises its error, within `TIMEOUT_MS`."""
     pending = PendingResult()
-    submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=pending.reply, own=True)
+    submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=pending.reply, is_system=True)
     return await pending.result(kind)
 
 
 def within(submit: Submit, timeout_ms: int) -> SubmitSystem:
-    """Adapt a listener's `submit` to `call`, with the caller's timeout and without `own`."""
+    """Adapt a listener's `submit` to `call`, with the caller's timeout and without `is_system`."""
     limit_ms = timeout_ms
 
     def timed(
-        request: AppendRequest | ReadRequest, *, timeout_ms: int, forwarded: bool, reply: Reply, own: bool
+        request: AppendRequest | ReadRequest,
+        *,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Reply,
+        is_system: bool,
     ) -> None:
         submit(request, timeout_ms=limit_ms, forwarded=forwarded, reply=reply)
 

@@ -59,8 +59,8 @@ from allsource.storage.model.events import check_event_type
 from allsource.storage.model.groups import check_group, stream_of_group
 from allsource.storage.model.partition import (
     DELETIONS,
-    OWN,
     POLICY_STREAM,
+    SYSTEM_PREFIX,
     check_beginning,
     check_name,
     check_own_stream,
@@ -131,17 +131,17 @@ class Service:
         forwarded: bool,
         reply: Reply,
         source: Source | None = None,
-        own: bool = False,
+        is_system: bool = False,
         user: str = "",
     ) -> None:
         """Accept a request. `reply` is called exactly once, possibly before this method returns.
 
         - `forwarded`: it came from a peer, which routed it and will route any retry.
         - `source`: the connection that it arrived on. Connections are served fairly.
-        - `own`: the node itself is the caller, and may append to system streams.
+        - `is_system`: the node itself is the caller, and may append to system streams.
         - `user`: the caller's name, passed along if the request is forwarded.
         """
-        self.accept(request, self.now_us(), timeout_ms, forwarded, reply, 0, source, own, user)
+        self.accept(request, self.now_us(), timeout_ms, forwarded, reply, 0, source, is_system, user)
 
     def accept(
         self,
@@ -152,7 +152,7 @@ class Service:
         reply: Reply | RequestInbox,
         request_id: int,
         source: Source | None,
-        own: bool,
+        is_system: bool,
         user: str,
     ) -> None:
         """`submit` for a `Request` of a batch, all of which share one reading of the clock."""
@@ -160,8 +160,8 @@ class Service:
         try:
             if type(request) in _WITHOUT_PARTITION:
                 if isinstance(request, Ping | DescribeCluster):
-                    found = Pong() if isinstance(request, Ping) else ClusterView(self._describe())
-                    respond(reply, request_id, found)
+                    result = Pong() if isinstance(request, Ping) else ClusterView(self._describe())
+                    respond(reply, request_id, result)
                     return
                 if not forwarded:
                     raise InvalidRequest("only a node can ask another node to forward a request")
@@ -173,7 +173,7 @@ class Service:
                 raise leaving()
             is_append, min_index = type(request) is AppendRequest, 0
             if is_append:
-                partition = self._partition_of_append(request, own or forwarded)
+                partition = self._partition_of_append(request, is_system or forwarded)
             else:
                 partition = partition_of_read(request, self._partition_count)
                 if token := request.token:
@@ -355,7 +355,7 @@ class Service:
 def system_stream_of(request: AppendRequest) -> str:
     """The append's first stream if that is a system stream, and otherwise the empty string."""
     parts = request.parts
-    return parts[0].stream if parts and parts[0].stream.startswith(OWN) else ""
+    return parts[0].stream if parts and parts[0].stream.startswith(SYSTEM_PREFIX) else ""
 
 
 def partition_of_read(request: ReadRequest, partition_count: int) -> int:

@@ -37,7 +37,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.deletions import truncation
-from allsource.storage.model.entry import Entry, PlacedPart
+from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.forced import RESTORED
@@ -185,21 +185,23 @@ class _Parked:
         """Apply the new links up to the committed log index `bound`. It may be abandoned at any step."""
         head = self._store.head(self._partition, self._links)
         version = head.version if head is not None and not self._read else 0
-        while version and (located := self._part(version)):  # only the links from the last `DELETED` count
-            entry, placed = located
-            version = placed.part.first_version - 1
-            if entry.index <= bound and DELETED in placed.part.types:
+        while version and (
+            link_part := self._part(version)
+        ):  # only the links from the last `DELETED` count
+            entry, located = link_part
+            version = located.part.first_version - 1
+            if entry.index <= bound and DELETED in located.part.types:
                 self._read = version
                 break
             yield
-        while head and self._read < head.version and (located := self._part(self._read + 1)):
-            entry, placed = located
+        while head and self._read < head.version and (link_part := self._part(self._read + 1)):
+            entry, located = link_part
             if entry.index > bound:
                 break
-            for link in entry.events_of(placed):
+            for link in entry.events_of(located):
                 event = parked_event(link)
                 apply_link(self._events, link, (event.stream, event.version) if event else ("", 0))
-            self._read = placed.part.last_version
+            self._read = located.part.last_version
             yield
         if self._indexed != self._read:
             versions: dict[str, list[int]] = {}
@@ -210,10 +212,10 @@ class _Parked:
                     yield
             self.versions, self._indexed = versions, self._read
 
-    def _part(self, version: int) -> tuple[Entry, PlacedPart] | None:
+    def _part(self, version: int) -> tuple[Entry, LocatedPart] | None:
         for piece in self._store.slices(self._partition, self._links, version, forward=True, slices_max=1):
             (entry,) = self._store.entries_at(self._partition, [piece.index])
-            return entry, entry.placed()[piece.part]
+            return entry, entry.located_parts()[piece.part]
         return None
 
 

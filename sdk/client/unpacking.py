@@ -27,7 +27,7 @@ from allsource.storage.model.chunks import CHUNK_EVENTS_MAX, CHUNK_RAW_MAX, ZSTD
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.partition import OWN, is_unlisted
+from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted
 from allsource.storage.model.printable import pluralize
 
 PAGE_RAW_MAX = 64 << 20
@@ -67,7 +67,7 @@ def _without_records(page: PartitionPage, call: Call) -> PartitionPage:
     """The page without its deletion records, unless the call asked for them or for system streams."""
     asked = call.request
     assert isinstance(asked, ReadPartition)
-    if asked.prefix[:1] == OWN or asked.notices:
+    if asked.prefix[:1] == SYSTEM_PREFIX or asked.notices:
         return page
     slices = [piece for piece in page.slices if not is_unlisted(piece.stream)]
     return page if len(slices) == len(page.slices) else page._replace(slices=tuple(slices))

@@ -17,11 +17,11 @@ The order of the checks is part of the contract (RULES.md rule 27):
 A deletion is an append to a deletion stream (`deletions`). Its step 3 concerns the stream that it removes
 events from.
 
-`decide` checks 2 and 3 against a `Log`, whose contents the caller defines. A partition's leader includes
-uncommitted entries (`node.requests.write.log_view`). An embedded repository includes unsynced writes.
-PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases the
-entry that decided the outcome can still be lost, so the decision names that entry (`DuplicateIds.place`,
-`ExpectationFailed.index`) and the caller responds once it is safe.
+`decide` checks 2 and 3 against a `DecisionLog`, whose contents the caller defines. A partition's leader
+includes uncommitted entries (`node.requests.write.log_view`). An embedded repository includes unsynced
+writes. PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases
+the entry that decided the outcome can still be lost, so the decision names that entry
+(`DuplicateIds.place`, `ExpectationFailed.index`) and the caller responds once it is safe.
 
 The writer of the log assigns positions, because it knows where the log ends.
 
@@ -81,8 +81,8 @@ from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
 from allsource.storage.model.partition import (
     DELETIONS,
     DOT_SEGMENTS,
-    OWN,
     POLICY_STREAM,
+    SYSTEM_PREFIX,
     check_name,
     check_own_stream,
     check_stream_id,
@@ -161,7 +161,7 @@ class AppendLimits(Protocol):
     def event_bytes_max(self) -> int: ...
 
 
-class Log(Protocol):
+class DecisionLog(Protocol):
     """The view of one partition's log that `decide` needs."""
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
@@ -376,7 +376,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
                 'an expected version must be "any", "no_stream", "exists" or a version, not'
                 f" {shown(expected)}"
             )
-        if not own and stream[:1] == OWN and deletion_in(request) is None:
+        if not own and stream[:1] == SYSTEM_PREFIX and deletion_in(request) is None:
             if stream == POLICY_STREAM:
                 policies_set_by(request)
             else:
@@ -403,9 +403,9 @@ def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
         raise too_many_marks(len(marks))
     for name, position, generation in marks:
         check_name(name, "a mark")
-        if name[:1] == OWN:
+        if name[:1] == SYSTEM_PREFIX:
             raise InvalidRequest(
-                f"mark {name!r}: names that begin with {OWN} are reserved; choose another name"
+                f"mark {name!r}: names that begin with {SYSTEM_PREFIX} are reserved; choose another name"
             )
         for what, number in (("position", position), ("generation", generation)):
             if type(number) is not int or not 0 <= number <= NUMBER_MAX:
@@ -461,7 +461,7 @@ class ExpectationFailed:
 
 
 def decide(
-    request: AppendRequest, checked: Sequence[CheckedEvents], log: Log, may_skip: bool = False
+    request: AppendRequest, checked: Sequence[CheckedEvents], log: DecisionLog, may_skip: bool = False
 ) -> NewAppend | DuplicateIds | ExpectationFailed:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion."""
@@ -516,7 +516,7 @@ def decide(
 
 
 def _decide_deletion(
-    records: str, chunks: Sequence[Chunk], log: Log, may_skip: bool
+    records: str, chunks: Sequence[Chunk], log: DecisionLog, may_skip: bool
 ) -> NewAppend | ExpectationFailed:
     """Return the record to append to the deletion stream `records`, or the reason not to."""
     command = command_in(chunks)
@@ -530,7 +530,7 @@ def _decide_deletion(
         return ExpectationFailed(InvalidRequest("only an import into a cluster can skip versions"), index)
     if command.skip_to > abs(version) and log.deletion(stream).forever:
         return ExpectationFailed(StreamDeleted(stream), index)
-    if version == 0 and (not command.skip_to or stream[:1] == OWN or stream in DOT_SEGMENTS):
+    if version == 0 and (not command.skip_to or stream[:1] == SYSTEM_PREFIX or stream in DOT_SEGMENTS):
         return ExpectationFailed(
             NotFound(f"no stream {stream!r}: nothing was removed", stream=stream), index
         )
@@ -545,7 +545,7 @@ def _decide_deletion(
     return NewAppend(Append((part,), (Mark(mark_name(stream), number, 0),)), (stored[0].data,))
 
 
-def skipped_versions(request: AppendRequest, log: Log) -> list[NewAppend]:
+def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend]:
     """The appends that must precede an accepted deletion, in its entry, if it skips versions.
 
     They are what scavenging leaves of deleted events: a hollow part at the stream's first version, and one
@@ -566,7 +566,7 @@ def skipped_versions(request: AppendRequest, log: Log) -> list[NewAppend]:
     return appends
 
 
-def _decide_marks(request: AppendRequest, log: Log) -> DuplicateIds | ExpectationFailed | None:
+def _decide_marks(request: AppendRequest, log: DecisionLog) -> DuplicateIds | ExpectationFailed | None:
     """None if every mark may be moved."""
     stored = [log.mark(mark.name) for mark in request.marks]
     if not request.parts and all(

@@ -36,7 +36,7 @@ from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_exp
 from allsource.storage.model.log import MarkAt, StreamHead
 from allsource.storage.model.partition import (
     DELETION_MARKS,
-    OWN,
+    SYSTEM_PREFIX,
     check_stream_id,
     deletions_stream,
     is_system_stream,
@@ -101,7 +101,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
     def head_version(self, version: int) -> int:
-        """The version that `append.Log.head` reports for a stream whose newest event has `version`."""
+        """The version that `append.DecisionLog.head` reports for a stream whose newest event has
+        `version`."""
         return -version if version <= self.deleted_at else version
 
     def check_readable(self, stream: str, version: int) -> None:
@@ -145,7 +146,7 @@ def listed(
     return [
         info.beginning_at(state.first_version)
         for info in infos
-        if prefix[:1] == OWN or not is_unlisted(info.stream)
+        if prefix[:1] == SYSTEM_PREFIX or not is_unlisted(info.stream)
         if (state := state_of(info.stream)).head_version(info.current_version) > 0
     ]
 
@@ -323,7 +324,7 @@ def state_at(
 
 
 def head_of(store: DeletionLookup, partition: int, stream: str) -> tuple[int, int]:
-    """`append.Log.head` for everything in the store, committed or not. Raises `Corrupt`."""
+    """`append.DecisionLog.head` for everything in the store, committed or not. Raises `Corrupt`."""
     head = store.head(partition, stream)
     if head is None:
         return 0, 0

@@ -68,7 +68,13 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
 from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, stamped
 from allsource.storage.model.packing import new_tuple, pack
-from allsource.storage.model.partition import DELETION_MARKS, OWN, STREAM_ID_BYTES_MAX, check_name, tag_of
+from allsource.storage.model.partition import (
+    DELETION_MARKS,
+    STREAM_ID_BYTES_MAX,
+    SYSTEM_PREFIX,
+    check_name,
+    tag_of,
+)
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.structs import NativeStruct, PackedStruct
 
@@ -143,12 +149,12 @@ class Part(PackedStruct, frozen=True):
 
 def filler(count: int) -> Part:
     """A part that only occupies `count` positions."""
-    return Part(OWN, 1, count, _NO_ID, 0, (OWN,), ())
+    return Part(SYSTEM_PREFIX, 1, count, _NO_ID, 0, (SYSTEM_PREFIX,), ())
 
 
 def is_filler(part: Part) -> bool:
     """Whether the part belongs to no stream, and has no index rows."""
-    return not part.chunks and part.stream == OWN and part.first_id == _NO_ID
+    return not part.chunks and part.stream == SYSTEM_PREFIX and part.first_id == _NO_ID
 
 
 class Mark(NamedTuple):
@@ -194,7 +200,7 @@ class StoredAppend(NativeStruct, frozen=True, gc=False):
     parts: tuple[Part, ...]
 
 
-class PlacedPart(NativeStruct, frozen=True, gc=False):
+class LocatedPart(NativeStruct, frozen=True, gc=False):
     """A part of an entry, with the position of its first event and the offset of its first chunk."""
 
     part: Part
@@ -220,7 +226,7 @@ class Entry(NativeStruct, eq=False, gc=False):
     timestamp_us: int
     appends: tuple[Append, ...]
     record: bytes
-    _placed: list[PlacedPart] | None = None
+    _located: list[LocatedPart] | None = None
 
     @property
     def first_index(self) -> int:
@@ -249,23 +255,23 @@ class Entry(NativeStruct, eq=False, gc=False):
         """The approximate memory use of the record and its decoded heads."""
         return len(self.record) + _VALUES_PER_BYTE * _heads_bytes(self.record) + _ENTRY_BYTES
 
-    def placed(self) -> list[PlacedPart]:
+    def located_parts(self) -> list[LocatedPart]:
         """The parts of all its appends with their places."""
-        if self._placed is None:
-            self._placed = placed = []
+        if self._located is None:
+            self._located = located = []
             position, at = self.first_position, HEADER_BYTES + _heads_bytes(self.record)
             for part in self.parts:
-                placed.append(PlacedPart(part, position, at))
+                located.append(LocatedPart(part, position, at))
                 position += part.count
                 for head in part.chunks:
                     at += head.stored_size
-        return self._placed
+        return self._located
 
-    def chunks(self, placed: PlacedPart) -> list[Chunk]:
+    def chunks(self, located: LocatedPart) -> list[Chunk]:
         """The chunks of one of its parts; raises `Corrupt`."""
-        at = placed.at
+        at = located.at
         chunks = []
-        for head in placed.part.chunks:
+        for head in located.part.chunks:
             chunks.append(self.chunk(head, at))
             at += head.stored_size
         return chunks
@@ -292,30 +298,30 @@ class Entry(NativeStruct, eq=False, gc=False):
     def content(self, ordinal: int) -> list[list[Chunk]]:
         """The chunks of each part of the append with this number; raises `Corrupt`."""
         first = sum([len(append.parts) for append in self.appends[:ordinal]])
-        parts = self.placed()[first : first + len(self.appends[ordinal].parts)]
-        return [self.chunks(placed) for placed in parts]
+        parts = self.located_parts()[first : first + len(self.appends[ordinal].parts)]
+        return [self.chunks(located) for located in parts]
 
     def events(self, stream: str | None = None) -> list[Event]:
         """The entry's events (or one stream's) with versions, positions and time, in order."""
         return [
             event
-            for placed in self.placed()
-            if stream is None or placed.part.stream == stream
-            for event in self.events_of(placed)
+            for located in self.located_parts()
+            if stream is None or located.part.stream == stream
+            for event in self.events_of(located)
         ]
 
-    def events_of(self, placed: PlacedPart) -> list[Event]:
+    def events_of(self, located: LocatedPart) -> list[Event]:
         """The events of one of its parts. Raises `Corrupt`."""
-        part = placed.part
+        part = located.part
         events: list[Event] = []
-        for chunk in self.chunks(placed):
+        for chunk in self.chunks(located):
             first = len(events)
             events += decode_chunk(
                 chunk,
                 stream=part.stream,
                 partition=self.partition,
                 first_version=part.first_version + first,
-                first_position=placed.first_position + first,
+                first_position=located.first_position + first,
                 first_tag_number=part.first_tag_number and part.first_tag_number + first,
                 timestamp_us=self.timestamp_us,
             )

@@ -22,8 +22,10 @@ from allsource.storage.model.expected import ANY, NO_STREAM
 
 PARTITION_COUNT = 32
 STREAM_ID_BYTES_MAX = 128
-OWN = "$"
+SYSTEM_PREFIX = "$"
 """The prefix of system stream names."""
+OWN = SYSTEM_PREFIX
+"""Its released name."""
 GROUPS = "$group/"
 """What the names of consumer groups' streams begin with. Clients append to them (`model.groups`)."""
 CONTROL_STREAM = "$cluster"
@@ -65,7 +67,7 @@ def check_stream_id(value: object) -> None:
 
 def is_reserved(stream: str) -> bool:
     """Whether only the store itself may create this stream."""
-    return stream[:1] == OWN and not stream.startswith(GROUPS)
+    return stream[:1] == SYSTEM_PREFIX and not stream.startswith(GROUPS)
 
 
 def is_system_stream(stream: str) -> bool:
@@ -80,7 +82,7 @@ def is_unlisted(stream: str) -> bool:
 
 def may_create_reserved(stream: str, expected: int) -> bool:
     """Whether an append with this expected version could create a reserved stream."""
-    return stream[:1] == OWN and is_reserved(stream) and expected in (ANY, NO_STREAM)
+    return stream[:1] == SYSTEM_PREFIX and is_reserved(stream) and expected in (ANY, NO_STREAM)
 
 
 def check_own_stream(stream: str, expected: int = ANY) -> None:
@@ -90,8 +92,8 @@ def check_own_stream(stream: str, expected: int = ANY) -> None:
     """
     if may_create_reserved(stream, expected):
         raise InvalidRequest(
-            f"stream {stream!r}: names that begin with {OWN} are reserved; choose another name. To"
-            ' append to such a stream of log format 1, expect its version or "exists"'
+            f"stream {stream!r}: names that begin with {SYSTEM_PREFIX} are reserved; choose another"
+            ' name. To append to such a stream of log format 1, expect its version or "exists"'
         )
 
 
@@ -187,7 +189,7 @@ def partitions_of(prefix: str, partition_count: int) -> range:
 
 def tag_of(stream: str) -> str:
     """The stream's `{tag}`, under which its events are numbered. Empty for untagged and system streams."""
-    if "{" not in stream or stream[0] == OWN:
+    if "{" not in stream or stream[0] == SYSTEM_PREFIX:
         return ""
     tag = hash_tag(stream)
     return tag if len(tag) < len(stream) else ""

@@ -30,10 +30,10 @@ from allsource.storage.model.entry import (
     GAP,
     Append,
     Entry,
+    LocatedPart,
     Mark,
     NewAppend,
     Part,
-    PlacedPart,
     chunk_heads,
     is_filler,
 )
@@ -87,10 +87,10 @@ class LaterDeletions:
 
     def read_later(self, entry: Entry, *, is_same_backup: bool) -> None:
         """Take the next entry of the restored backup, or of a newer one."""
-        for placed in entry.placed():
-            part = placed.part
+        for located in entry.located_parts():
+            part = located.part
             if part.stream == self._records and part.chunks:
-                command, state = record_in(entry.chunks(placed)[0])
+                command, state = record_in(entry.chunks(located)[0])
                 self.states[command.stream] = state
                 self.only_truncates &= command.operation == "truncate"
             elif is_same_backup:
@@ -101,32 +101,32 @@ class LaterDeletions:
         """Take the next entry of the restored log."""
         if entry.kind == GAP and entry.count:
             self._hole_position = entry.first_position
-        for placed in entry.placed():
-            part = placed.part
+        for located in entry.located_parts():
+            part = located.part
             if is_filler(part):
-                self._hole_position = placed.first_position
+                self._hole_position = located.first_position
             elif part.stream == self._records:
                 self._record_count = part.last_version
-                for chunk in entry.chunks(placed):
+                for chunk in entry.chunks(located):
                     command, state = record_in(chunk)
                     if command.stream in self._streams:
                         self._streams[command.stream].state = state
             elif part.stream in self.states:
-                self._read_part(entry, placed)
+                self._read_part(entry, located)
             if part.first_tag_number and (tag := tag_of(part.stream)) in self._next_numbers:
                 self._numbers[tag] = part.first_tag_number + part.count - 1
 
-    def _read_part(self, entry: Entry, placed: PlacedPart) -> None:
-        part = placed.part
+    def _read_part(self, entry: Entry, located: LocatedPart) -> None:
+        part = located.part
         stream = self._streams.setdefault(part.stream, _Stream())
         if not part.chunks:
             stream.first_stored = part.last_version + 1
         elif part.first_version > stream.version + 1:
             stream.first_stored = part.first_version
         if entry.needs_deletions:
-            stream.blank += [event.version for event in entry.events_of(placed) if event.erased]
+            stream.blank += [event.version for event in entry.events_of(located) if event.erased]
         stream.version, stream.last_type = part.last_version, part.types[-1]
-        stream.next_position = placed.first_position + part.count
+        stream.next_position = located.first_position + part.count
 
     def missing(self) -> list[Missing]:
         """What the restored streams lack, ordered by stream."""

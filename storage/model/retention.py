@@ -25,7 +25,7 @@ from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_num
 from allsource.storage.model.chunks import PLAIN, Chunk, pack_chunks, unpack_chunk
 from allsource.storage.model.errors import Corrupt, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.events import JSON, Event
-from allsource.storage.model.partition import OWN, POLICY_STREAM, check_beginning
+from allsource.storage.model.partition import POLICY_STREAM, SYSTEM_PREFIX, check_beginning
 
 POLICIES_SET = "$RetentionSet"
 """The type of the events in `POLICY_STREAM`. Their data is the JSON form."""
@@ -60,7 +60,7 @@ class RetentionPolicy:
 
     def __post_init__(self) -> None:
         check_beginning(self.prefix, "prefix")
-        if self.prefix.startswith(OWN):
+        if self.prefix.startswith(SYSTEM_PREFIX):
             raise InvalidRequest(f"prefix {self.prefix!r}: retention does not apply to system streams")
         if isinstance(self.max_age, timedelta):
             object.__setattr__(self, "max_age", _written_age(self.max_age))
@@ -163,7 +163,7 @@ def decode_policies(document: bytes) -> Policies:
 
 def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:
     """The policy that applies to a stream: the one with the longest matching prefix."""
-    if stream.startswith(OWN):
+    if stream.startswith(SYSTEM_PREFIX):
         return None
     matching = (policy for policy in policies if stream.startswith(policy.prefix))
     return max(matching, key=lambda policy: len(policy.prefix), default=None)

@@ -247,8 +247,8 @@ class _Stream:
         while version < end and (piece := _slice(store, partition, self._name, version)):
             if piece.index > index:
                 break
-            placed = store.entries_at(partition, [index])[0].placed()[piece.part]
-            passed = position + 1 - placed.first_position
+            located = store.entries_at(partition, [index])[0].located_parts()[piece.part]
+            passed = position + 1 - located.first_position
             version = max(version, piece.first_version + min(passed, piece.count))
             if passed < piece.count:
                 break

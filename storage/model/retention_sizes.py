@@ -134,10 +134,10 @@ class PrefixSize:
             yield
 
     def _note_deletions(self, entry: Entry, segments: list[_Segment]) -> None:
-        for placed in entry.placed():
-            if not (placed.part.stream.startswith(DELETIONS) and placed.part.chunks):
+        for located in entry.located_parts():
+            if not (located.part.stream.startswith(DELETIONS) and located.part.chunks):
                 continue
-            command, state = record_in(entry.chunks(placed)[0])
+            command, state = record_in(entry.chunks(located)[0])
             if policy_for(self._policies, command.stream) is not self._policy:
                 continue
             version = max(1, state.first_version - 1, *(high for _, high in state.erased[-1:]))
@@ -168,12 +168,12 @@ class PrefixSize:
 
     def _runs(self, entry: Entry, view: DeletionView) -> Iterator[tuple[int, int, int]]:
         """The first position, count and size of each run of the policy's live events in an entry."""
-        for placed in entry.placed():
-            part = placed.part
+        for located in entry.located_parts():
+            part = located.part
             if not part.chunks or policy_for(self._policies, part.stream) is not self._policy:
                 continue
             state, version = view.state_of(part.stream), part.first_version
-            offset = placed.first_position - version
+            offset = located.first_position - version
             for number, head in enumerate(part.chunks):
                 versions = range(version, version + head.count)
                 version += head.count
@@ -181,7 +181,7 @@ class PrefixSize:
                     yield offset + versions[0], head.count, head.raw_size
                 elif versions[-1] >= state.first_version:
                     # Not a share of the chunk, which shrinks when the other events are scavenged.
-                    events = unpack_chunk(entry.chunks(placed)[number])
+                    events = unpack_chunk(entry.chunks(located)[number])
                     for one, event in zip(versions, events, strict=True):
                         if not state.blanks(one, one):
                             yield offset + one, 1, len(pack(event))

@@ -41,9 +41,9 @@ from allsource.storage.model.entry import (
     Append,
     ChunkHead,
     Entry,
+    LocatedPart,
     NewAppend,
     Part,
-    PlacedPart,
     chunk_heads,
     filler,
     is_filler,
@@ -172,7 +172,7 @@ class Scavenge:
     def _collect(self, piece: StreamSlice, indexes: set[int], *, forgets: bool) -> Iterator[None]:
         """Add the indexes of the entries that the deletion record at `piece` affects."""
         entry = self._entry(piece.index)
-        chunks = entry.chunks(entry.placed()[piece.part])
+        chunks = entry.chunks(entry.located_parts()[piece.part])
         if not chunks:  # a later record supersedes it
             return
         command, state = record_in(chunks[0])
@@ -264,12 +264,12 @@ class Scavenge:
 
     def _scavenged(self, entry: Entry) -> Entry:
         """The entry without what is obsolete, or `entry` itself if that is nothing."""
-        every, at = entry.placed(), 0
+        every, at = entry.located_parts(), 0
         appends: list[NewAppend] = []
         for ordinal, append in enumerate(entry.appends):
-            placed = every[at : at + len(append.parts)]
-            at += len(placed)
-            appends.append(self._append(entry, ordinal, append, placed))
+            located = every[at : at + len(append.parts)]
+            at += len(located)
+            appends.append(self._append(entry, ordinal, append, located))
         if not any(new.append.marks or not all(map(is_filler, new.append.parts)) for new in appends):
             return make_gap(entry, entry.index, entry.first_position)
         if all(new.append == old for new, old in zip(appends, entry.appends, strict=True)):
@@ -286,7 +286,7 @@ class Scavenge:
         )
 
     def _append(
-        self, entry: Entry, ordinal: int, append: Append, placed: Sequence[PlacedPart]
+        self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
     ) -> NewAppend:
         marks = append.marks
         if not sets_position(marks):
@@ -300,7 +300,7 @@ class Scavenge:
         # All or none, so that a retry gets the whole result.
         if all(self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts):
             return NewAppend(Append(tuple(filler(part.count) for part in parts), marks), ())
-        cleared = [_cleared(entry, one, self._state_of(one.part, self._current)) for one in placed]
+        cleared = [_cleared(entry, one, self._state_of(one.part, self._current)) for one in located]
         data = tuple(packed for _, every in cleared for packed in every)
         return NewAppend(Append(tuple(part for part, _ in cleared), marks), data)
 
@@ -341,12 +341,12 @@ class Scavenge:
         return self._store.slices(self._partition, stream, version, forward=True, slices_max=slices_max)
 
 
-def _cleared(entry: Entry, placed: PlacedPart, state: DeletionState) -> tuple[Part, list[bytes]]:
+def _cleared(entry: Entry, located: LocatedPart, state: DeletionState) -> tuple[Part, list[bytes]]:
     """A part without its deleted and erased data, and the bytes of its chunks."""
-    part = placed.part
+    part = located.part
     if part.last_version < state.first_version:
         return _hollow(part), []
-    chunks = entry.chunks(placed)
+    chunks = entry.chunks(located)
     if state.blanks(part.first_version, part.last_version):
         version = part.first_version
         for at, chunk in enumerate(chunks):

@@ -17,7 +17,16 @@ from typing import Protocol, TypeAlias
 from allsource.storage.model.append import moves
 from allsource.storage.model.chunks import check_chunks
 from allsource.storage.model.deletions import DeletionLookup, state_at
-from allsource.storage.model.entry import GAP, Entry, Mark, Part, Place, PlacedPart, decode_entry, is_filler
+from allsource.storage.model.entry import (
+    GAP,
+    Entry,
+    LocatedPart,
+    Mark,
+    Part,
+    Place,
+    decode_entry,
+    is_filler,
+)
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.index_rows import IDS, INDEXES, Index, Row, Sums, contradictions, rows_of
 from allsource.storage.model.log import MarkAt, PartitionState, StreamHead
@@ -119,24 +128,24 @@ class _Replay:
             say(f"{at}: {error.message}")
         self.has_deletions |= entry.needs_deletions
         self.has_holes |= entry.kind == GAP
-        for placed in entry.placed():
-            if is_filler(placed.part):
+        for located in entry.located_parts():
+            if is_filler(located.part):
                 self.has_holes = True
             else:
-                self._part(entry, placed)
+                self._part(entry, located)
         for ordinal, append in enumerate(entry.appends):
             for mark in append.marks:
                 self._mark(entry, ordinal, mark)
 
-    def _part(self, entry: Entry, placed: PlacedPart) -> None:
-        part, say = placed.part, self.faults.append
+    def _part(self, entry: Entry, located: LocatedPart) -> None:
+        part, say = located.part, self.faults.append
         at = f"index {entry.index}, stream {part.stream!r}"
         head = self.heads.get(part.stream)
         version = head.version if head else 0
         is_skip = not part.chunks and part.first_version > version > 0  # `append.skipped_versions`
         if not is_skip and not self._continues(part.first_version, version):
             say(f"{at}: it continues at version {part.first_version} after {version}")
-        if part.chunks and (fault := _fault_of_chunks(entry, placed)):
+        if part.chunks and (fault := _fault_of_chunks(entry, located)):
             say(f"{at}: {fault}")
         created_us = head.created_us if head else entry.timestamp_us
         self.heads[part.stream] = StreamHead(part.last_version, entry.index, created_us, entry.timestamp_us)
@@ -160,10 +169,10 @@ class _Replay:
         self.moved[mark.name] = MarkAt(mark.position, mark.generation, entry.index, ordinal)
 
 
-def _fault_of_chunks(entry: Entry, placed: PlacedPart) -> str:
-    part = placed.part
+def _fault_of_chunks(entry: Entry, located: LocatedPart) -> str:
+    part = located.part
     try:
-        found = check_chunks(entry.chunks(placed), events_max=part.count, event_bytes_max=1 << 62)
+        found = check_chunks(entry.chunks(located), events_max=part.count, event_bytes_max=1 << 62)
     except (InvalidRequest, Corrupt) as error:
         return error.message
     if found == (part.count, part.first_id, part.types):

@@ -257,7 +257,7 @@ async def _rejection(write: Awaitable[None]) -> str | None:
 def _deletions(entries: Sequence[Entry]) -> _Deletions:
     deletions: _Deletions = {}
     for entry in entries:
-        for placed_part in entry.placed() if entry.needs_deletions else ():
+        for placed_part in entry.located_parts() if entry.needs_deletions else ():
             if placed_part.part.chunks and placed_part.part.stream.startswith(DELETIONS):
                 command, state = record_in(entry.chunks(placed_part)[0])
                 record = deleting.Record(placed_part.first_position, state)
@@ -271,7 +271,7 @@ def _recordings(entries: Sequence[Entry]) -> Iterator[Recording]:
     recording = Recording()
     for entry in entries:
         partition, timestamp_us, position = entry.partition, entry.timestamp_us, entry.first_position
-        placed_parts = iter(entry.placed())
+        placed_parts = iter(entry.located_parts())
         for append in entry.appends:
             parts, ids = append.parts, recording.first_ids
             if recording.size >= BYTES_MAX or any((partition, part.first_id) in ids for part in parts):

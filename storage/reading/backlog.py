@@ -12,10 +12,10 @@ from typing import NamedTuple
 from allsource.storage.interface import Storage
 from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.deletions import DeletionView
-from allsource.storage.model.entry import Entry, PlacedPart
+from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.groups import is_bookkeeping
-from allsource.storage.model.partition import DELETIONS, OWN
+from allsource.storage.model.partition import DELETIONS, SYSTEM_PREFIX
 from allsource.storage.reading.filters import subject_of
 
 WORK_BYTES = 32 << 20
@@ -68,15 +68,15 @@ class Backlog:
 
     def _in_entry(self, entry: Entry, position: int) -> int:
         self._work += entry.memory_bytes
-        return sum(self._in_part(entry, placed, position) for placed in entry.placed())
+        return sum(self._in_part(entry, located, position) for located in entry.located_parts())
 
-    def _in_part(self, entry: Entry, placed: PlacedPart, position: int) -> int:
-        part, wanted = placed.part, self._wanted
-        stream, skip = part.stream, max(0, position - placed.first_position)
+    def _in_part(self, entry: Entry, located: LocatedPart, position: int) -> int:
+        part, wanted = located.part, self._wanted
+        stream, skip = part.stream, max(0, position - located.first_position)
         if not part.chunks or skip >= part.count:
             return 0
-        if stream.startswith(DELETIONS) and (wanted.notices or wanted.prefix[:1] != OWN):
-            return int(wanted.notices and subject_of(entry, placed, wanted.prefix) != "")
+        if stream.startswith(DELETIONS) and (wanted.notices or wanted.prefix[:1] != SYSTEM_PREFIX):
+            return int(wanted.notices and subject_of(entry, located, wanted.prefix) != "")
         if not stream.startswith(wanted.prefix):
             return 0
         if self._deletions is not None:
@@ -84,7 +84,7 @@ class Backlog:
         types = {one for one in part.types if wanted.matches_type(one) and not is_bookkeeping(stream, one)}
         if not types or len(types) == len(part.types):
             return max(0, part.count - skip) if types else 0
-        chunks = entry.chunks(placed)
+        chunks = entry.chunks(located)
         self._work += sum(chunk.raw_size for chunk in chunks)
         rows = [row for chunk in chunks for row in unpack_chunk(chunk)]
         return sum(row[1] in types for row in rows[skip:])

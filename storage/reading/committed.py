@@ -2,7 +2,7 @@
 
 Storage also exposes uncommitted entries, so a stream's head (its newest version) can belong to an append
 that never commits. A read must use the newest committed slice instead. A slice is the range of events that
-one append added to a stream or tag, and an `Axis` looks slices up by version or tag number.
+one append added to a stream or tag, and an `EventSequence` looks slices up by version or tag number.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.reading.runs import Axis, StreamAxis
+from allsource.storage.reading.runs import EventSequence, StreamSequence
 
 
 def info_of(log: Storage, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:
@@ -21,17 +21,17 @@ def info_of(log: Storage, partition: int, stream: str, head: StreamHead, bound: 
     head, committed or not."""
     if head.index <= bound:
         return new_tuple(StreamInfo, (stream, partition, head.version, head.created_us, head.updated_us))
-    axis = StreamAxis(log, partition, stream)
-    newest = newest_slice(axis, head.version, lambda found: found.index <= bound)
+    sequence = StreamSequence(log, partition, stream)
+    newest = newest_slice(sequence, head.version, lambda piece: piece.index <= bound)
     if not isinstance(newest, StreamSlice):
         return None
     return StreamInfo(stream, partition, last_of(newest), head.created_us, newest.timestamp_us)
 
 
 def newest_slice(
-    axis: Axis, last: int, is_in: Callable[[StreamSlice | TagSlice], bool]
+    sequence: EventSequence, last: int, is_in: Callable[[StreamSlice | TagSlice], bool]
 ) -> StreamSlice | TagSlice | None:
-    """The newest slice that satisfies `is_in`, on an axis with `last` events.
+    """The newest slice that satisfies `is_in`, in a sequence with `last` events.
 
     `is_in` must hold for all earlier slices and for no later one. This is a binary search, because a
     hundred thousand appends may follow the result.
@@ -40,20 +40,20 @@ def newest_slice(
     low, high = 0, last
     while low < high:
         middle = (low + high + 1) // 2
-        found = axis.slices(middle, forward=False, slices_max=1)
-        if found and is_in(found[0]):
-            newest = found[0]
+        piece = sequence.slices(middle, forward=False, slices_max=1)
+        if piece and is_in(piece[0]):
+            newest = piece[0]
             low = max(middle, last_of(newest))  # `middle` may be in a hole that scavenging left
         else:
-            high = found[0][0] - 1 if found else middle - 1
+            high = piece[0][0] - 1 if piece else middle - 1
     return newest
 
 
-def last_of(found: StreamSlice | TagSlice | None) -> int:
+def last_of(piece: StreamSlice | TagSlice | None) -> int:
     """The number of a slice's last event, or 0 for None."""
-    return 0 if found is None else found[0] + found[1] - 1
+    return 0 if piece is None else piece[0] + piece[1] - 1
 
 
-def is_until(found: StreamSlice | TagSlice, time_us: int) -> bool:
+def is_until(piece: StreamSlice | TagSlice, time_us: int) -> bool:
     """Whether a stream's slice was appended at or before `time_us`."""
-    return isinstance(found, StreamSlice) and found.timestamp_us <= time_us
+    return isinstance(piece, StreamSlice) and piece.timestamp_us <= time_us

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from allsource.storage.model.deletions import record_in
-from allsource.storage.model.entry import Entry, Part, PlacedPart
+from allsource.storage.model.entry import Entry, LocatedPart, Part
 from allsource.storage.model.partition import DELETIONS
 
 
@@ -41,19 +41,19 @@ class Filter:
             and (not self._not_types or not self._not_types.issuperset(part.types))
         )
 
-    def wants_notice(self, entry: Entry, placed: PlacedPart) -> bool:
+    def wants_notice(self, entry: Entry, located: LocatedPart) -> bool:
         """Whether the read asks for notices, and this part is the deletion record of a stream with the
         prefix. Raises `Corrupt`."""
-        return self._notices and subject_of(entry, placed, self._prefix) != ""
+        return self._notices and subject_of(entry, located, self._prefix) != ""
 
 
-def subject_of(entry: Entry, placed: PlacedPart, prefix: str = "") -> str:
+def subject_of(entry: Entry, located: LocatedPart, prefix: str = "") -> str:
     """The stream that a deletion record concerns, if it has the prefix. Empty for any other part. Raises
     `Corrupt`."""
-    part = placed.part
+    part = located.part
     if not part.chunks or not part.stream.startswith(DELETIONS):
         return ""
-    stream = record_in(entry.chunk(part.chunks[0], placed.at))[0].stream
+    stream = record_in(entry.chunk(part.chunks[0], located.at))[0].stream
     return stream if stream.startswith(prefix) else ""
 
 

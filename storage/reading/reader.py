@@ -27,13 +27,13 @@ from allsource.storage.model.pages import (
     StreamPage,
     TagPage,
 )
-from allsource.storage.model.partition import OWN, POLICY_STREAM
+from allsource.storage.model.partition import POLICY_STREAM, SYSTEM_PREFIX
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
-from allsource.storage.reading.runs import Axis, PageBuilder, StreamAxis, TagAxis
+from allsource.storage.reading.runs import EventSequence, PageBuilder, StreamSequence, TagSequence
 from allsource.storage.reading.scans import Scan
 
 BYTES_MAX = 8 << 20
@@ -69,36 +69,36 @@ class Rereads:
     """
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
-        self._shown: Recent[str, _CachedPage] = Recent(bytes_max, _size_of)
+        self._pages: Recent[str, _CachedPage] = Recent(bytes_max, _size_of)
         self._admission: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
 
     def exactly(self, stream: str, first: int, count: int) -> CachedSlices | None:
         """The cached slices, if they hold exactly `count` events from version `first` on."""
-        shown = self._shown[stream]
-        if shown is None or shown.first_version != first or shown.count != count:
+        cached = self._pages[stream]
+        if cached is None or cached.first_version != first or cached.count != count:
             return None
-        return shown.slices
+        return cached.slices
 
-    def forward(self, page: PageBuilder, axis: StreamAxis, first: int, last: int) -> int:
+    def forward(self, page: PageBuilder, sequence: StreamSequence, first: int, last: int) -> int:
         """Like `page.forward`, using the cache. The page must be empty and unfiltered."""
         events_left, bytes_left = page.events_left, page.bytes_left
-        shown, known = self._shown[axis.name], 0
+        cached, known = self._pages[sequence.name], 0
         if (
-            shown is not None
-            and shown.first_version == first
-            and first + shown.count - 1 <= last
-            and page.take_over(shown.slices, shown.count, shown.size)
+            cached is not None
+            and cached.first_version == first
+            and first + cached.count - 1 <= last
+            and page.take_over(cached.slices, cached.count, cached.size)
         ):
-            known = shown.count
-        next_from = page.forward(axis, first + known, last)
+            known = cached.count
+        next_from = page.forward(sequence, first + known, last)
         count = events_left - page.events_left
         if count > known and not page.deleted and _ends_with_its_chunk(page.slices[-1]):
             size = bytes_left - page.bytes_left
             memory = 2 * size + _SLICE_BYTES * (len(page.slices) + 1)  # the chunks, and their encoding
-            if memory <= self._page_bytes_max and (known or self._admission.admits(axis.name, memory)):
-                self._shown.put(
-                    axis.name, _CachedPage(first, count, size, CachedSlices(page.slices), memory)
+            if memory <= self._page_bytes_max and (known or self._admission.admits(sequence.name, memory)):
+                self._pages.put(
+                    sequence.name, _CachedPage(first, count, size, CachedSlices(page.slices), memory)
                 )
         return next_from
 
@@ -169,8 +169,8 @@ class LogReader:
             raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
         last, until_us = info.current_version, request.until_us
         if until_us and info.updated_us > until_us:
-            axis = StreamAxis(self._log, partition, stream)
-            last = last_of(newest_slice(axis, last, lambda found: is_until(found, until_us)))
+            sequence = StreamSequence(self._log, partition, stream)
+            last = last_of(newest_slice(sequence, last, lambda piece: is_until(piece, until_us)))
         deletions = self.deletions.at(partition, bound)
         state = INTACT if deletions is None else deletions.state_of(stream)
         first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
@@ -179,9 +179,12 @@ class LogReader:
             return new_tuple(
                 StreamPage, (*info, first + limit if first + limit <= last else 0, True, slices, 0, 1, None)
             )
-        axis, page = StreamAxis(self._log, partition, stream), self._page(partition, request, deletions)
+        sequence, page = (
+            StreamSequence(self._log, partition, stream),
+            self._page(partition, request, deletions),
+        )
         if is_cacheable and limit:
-            next_from = self._rereads.forward(page, axis, first, last)
+            next_from = self._rereads.forward(page, sequence, first, last)
         else:
             if state.forever and request.waits:
                 raise StreamDeleted(stream)
@@ -191,7 +194,7 @@ class LogReader:
                 removals = Removals.of(state.first_version, state.deleted_at, state.erased)
                 return StreamPage(*info, 0, request.forward, (), 0, state.first_version, removals)
             next_from = _collect(
-                page, axis, request.forward, request.from_version, last, state.first_version
+                page, sequence, request.forward, request.from_version, last, state.first_version
             )
         rest = next_from, request.forward, tuple(page.slices), page.deleted, state.first_version, None
         return new_tuple(StreamPage, (*info, *rest))
@@ -200,10 +203,10 @@ class LogReader:
 
     def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
         """A page of a tag's events, which is empty if the tag has none."""
-        axis = TagAxis(self._log, partition, request.tag)
+        sequence = TagSequence(self._log, partition, request.tag)
         last = self._last_number(partition, request.tag, bound)
         page = self._page(partition, request, self.deletions.at(partition, bound))
-        next_from = _collect(page, axis, request.forward, request.from_number, last)
+        next_from = _collect(page, sequence, request.forward, request.from_number, last)
         return TagPage(
             request.tag, partition, last, next_from, request.forward, tuple(page.slices), page.deleted
         )
@@ -212,8 +215,8 @@ class LogReader:
         head = self._log.tag_head(partition, tag)
         if head is None or head.index <= bound:
             return 0 if head is None else head.number
-        axis = TagAxis(self._log, partition, tag)
-        return last_of(newest_slice(axis, head.number, lambda found: found.index <= bound))
+        sequence = TagSequence(self._log, partition, tag)
+        return last_of(newest_slice(sequence, head.number, lambda piece: piece.index <= bound))
 
     # -- a listing
 
@@ -224,13 +227,13 @@ class LogReader:
         `after` of the next page (empty at the end), and the index of the newest append to any of them."""
         heads = self._log.streams(partition, prefix=prefix, after=after, limit=limit)
         infos = [info_of(self._log, partition, stream, head, bound) for stream, head in heads]
-        found = [info for info in infos if info is not None]
+        existing = [info for info in infos if info is not None]
         if (view := self.deletions.at(partition, bound)) is not None:
-            found = listed(found, view.state_of, prefix)
-        elif prefix[:1] != OWN:
-            found = [info for info in found if info.stream != POLICY_STREAM]
+            existing = listed(existing, view.state_of, prefix)
+        elif prefix[:1] != SYSTEM_PREFIX:
+            existing = [info for info in existing if info.stream != POLICY_STREAM]
         next_after = heads[-1][0] if len(heads) == limit else ""
-        return found, next_after, max([head.index for _, head in heads], default=0)
+        return existing, next_after, max([head.index for _, head in heads], default=0)
 
     # -- a partition
 
@@ -289,7 +292,9 @@ class LogReader:
         return position
 
 
-def _collect(page: PageBuilder, axis: Axis, forward: bool, wanted: int, last: int, first: int = 1) -> int:
+def _collect(
+    page: PageBuilder, sequence: EventSequence, forward: bool, wanted: int, last: int, first: int = 1
+) -> int:
     """Fill a page starting at number `wanted`, and return where the next page starts. With 0, it starts at
     the first event, or at the newest when reading backward. The events below `first` are deleted."""
     if page.is_full:  # the caller wants only the metadata
@@ -297,5 +302,5 @@ def _collect(page: PageBuilder, axis: Axis, forward: bool, wanted: int, last: in
     if forward:
         if 0 < wanted < first:
             page.deleted += max(0, min(first, last + 1) - wanted)
-        return page.forward(axis, max(wanted, first), last)
-    return page.backward(axis, min(wanted or last, last), first)
+        return page.forward(sequence, max(wanted, first), last)
+    return page.backward(sequence, min(wanted or last, last), first)

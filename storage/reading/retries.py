@@ -12,7 +12,7 @@ from allsource.storage.model.deletions import state_at
 from allsource.storage.model.entry import Place, is_filler
 from allsource.storage.model.partition import deletions_stream
 from allsource.storage.reading.committed import is_until, newest_slice
-from allsource.storage.reading.runs import StreamAxis
+from allsource.storage.reading.runs import StreamSequence
 
 
 def was_deleted_by(log: Storage, partition: int, place: Place, until_us: int) -> bool:
@@ -24,8 +24,8 @@ def was_deleted_by(log: Storage, partition: int, place: Place, until_us: int) ->
     head = log.head(partition, records)
     if head is None or head.index <= place.index:
         return False
-    axis = StreamAxis(log, partition, records)
-    newest = newest_slice(axis, head.version, lambda record: is_until(record, until_us))
+    sequence = StreamSequence(log, partition, records)
+    newest = newest_slice(sequence, head.version, lambda record: is_until(record, until_us))
     if newest is None or newest.index <= place.index:
         return False
     parts = log.entries_at(partition, [place.index])[0].appends[place.ordinal].parts

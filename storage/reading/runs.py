@@ -1,9 +1,9 @@
 """Collects a page's events from the log, one chunk at a time, within the page's limits.
 
 A stream's events are numbered by version and a tag's by tag number, and both are read in the same way. The
-index maps a number to a part of an entry (`Axis`), and the part's headers locate the chunk. Only that chunk
-is verified, and it is returned as stored. A `ChunkSlice` is the range of a chunk's events that belongs to
-the page.
+index maps a number to a part of an entry (`EventSequence`), and the part's headers locate the chunk. Only
+that chunk is verified, and it is returned as stored. A `ChunkSlice` is the range of a chunk's events that
+belongs to the page.
 
 Whatever the request, and whatever else the entries hold, a page is limited in the events and bytes that it
 returns and in the entries that it fetches. A page that reaches a limit ends early, and reports where the
@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
-from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart, is_filler
+from allsource.storage.model.entry import ChunkHead, Entry, LocatedPart, Part, is_filler
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
@@ -41,7 +41,7 @@ _SLICES_AT_FIRST = 16
 _ENTRIES_AT_FIRST = 4
 
 
-class Axis:
+class EventSequence:
     """A gapless sequence of events numbered from 1: those of a stream, or of a tag."""
 
     def __init__(self, log: Storage, partition: int, name: str) -> None:
@@ -54,11 +54,11 @@ class Axis:
         raise NotImplementedError
 
     def first_of(self, part: Part) -> int:
-        """The number of a part's first event, or 0 if the part is not on this axis."""
+        """The number of a part's first event, or 0 if the part is not in this sequence."""
         raise NotImplementedError
 
 
-class StreamAxis(Axis):
+class StreamSequence(EventSequence):
     """A stream's events, by version."""
 
     def slices(self, number: int, *, forward: bool, slices_max: int) -> list[StreamSlice]:
@@ -68,7 +68,7 @@ class StreamAxis(Axis):
         return part.first_version if part.stream == self.name else 0
 
 
-class TagAxis(Axis):
+class TagSequence(EventSequence):
     """The events of all streams with a tag, by number."""
 
     def slices(self, number: int, *, forward: bool, slices_max: int) -> list[TagSlice]:
@@ -129,15 +129,15 @@ class PageBuilder:
         """Whether the page has reached one of its limits."""
         return self.events_left <= 0 or self.bytes_left <= 0 or self._work_left <= 0
 
-    def covers(self, entry: Entry, placed: PlacedPart) -> bool:
+    def covers(self, entry: Entry, located: LocatedPart) -> bool:
         """Like `Filter.wants`, with the notices that were asked for. A filler counts too, because it is
         unknown what it held."""
-        part = placed.part
+        part = located.part
         return self._wanted.wants(part) or (
-            self.has_holes and (is_filler(part) or self._wanted.wants_notice(entry, placed))
+            self.has_holes and (is_filler(part) or self._wanted.wants_notice(entry, located))
         )
 
-    def looked_at(self, entry: Entry) -> None:
+    def charge(self, entry: Entry) -> None:
         """Charge the page for an entry that the caller fetched."""
         self._work_left -= entry.memory_bytes
 
@@ -150,32 +150,32 @@ class PageBuilder:
         self.bytes_left -= size
         return True
 
-    # -- along an axis
+    # -- along a sequence
 
-    def forward(self, axis: Axis, number: int, last: int) -> int:
+    def forward(self, sequence: EventSequence, number: int, last: int) -> int:
         """Collect the events from `number` to `last`. Returns the next number to read, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number <= last and not self.is_full:
             stop = min(last, number + self.events_left - 1) if self.matches_all else last
-            slices = axis.slices(number, forward=True, slices_max=min(at_once, stop - number + 1))
+            slices = sequence.slices(number, forward=True, slices_max=min(at_once, stop - number + 1))
             at_once = _SLICES_AT_ONCE
             before = number
             if self.has_holes:
                 number = self._pass_hole(number, min(slices[0][0], last + 1) if slices else number)
-            indexes = [one.index for one in slices if one[0] <= stop]
-            for entry, found in zip(self.fetch(indexes, self.matches_all), slices, strict=False):
-                first, count = found[0], found[1]
+            indexes = [piece.index for piece in slices if piece[0] <= stop]
+            for entry, piece in zip(self.fetch(indexes, self.matches_all), slices, strict=False):
+                first, count = piece[0], piece[1]
                 if first > number:
                     break
-                placed = _placed(axis, entry, found)
-                if self.matches_all or self._wanted.wants(placed.part):
-                    number += self.add(entry, placed, number - first, count - 1)
+                located = _part_of(sequence, entry, piece)
+                if self.matches_all or self._wanted.wants(located.part):
+                    number += self.add(entry, located, number - first, count - 1)
                     if number < first + count:
                         return number
                 elif self.events_left > 0 and self.bytes_left > 0:
                     number = first + count
             if number == before:
-                raise _not_indexed(axis, self._partition, number)
+                raise _not_indexed(sequence, self._partition, number)
         return number if number <= last else 0
 
     def _pass_hole(self, number: int, end: int) -> int:
@@ -183,32 +183,32 @@ class PageBuilder:
         self.deleted += max(0, end - number)
         return max(number, end)
 
-    def backward(self, axis: Axis, number: int, lowest: int = 1) -> int:
+    def backward(self, sequence: EventSequence, number: int, lowest: int = 1) -> int:
         """Collect events from `number` down to `lowest`. Returns the next number, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number >= lowest and not self.is_full:
             stop = max(lowest, number - self.events_left + 1) if self.matches_all else lowest
-            slices = axis.slices(number, forward=False, slices_max=min(at_once, number - stop + 1))
+            slices = sequence.slices(number, forward=False, slices_max=min(at_once, number - stop + 1))
             at_once = _SLICES_AT_ONCE
             before = number
             if self.has_holes:
                 end = min(number + 1, slices[0][0] + slices[0][1] if slices else 1)
                 self._pass_hole(end, number + 1)
                 number = end - 1
-            indexes = [one.index for one in slices if one[0] + one[1] > stop]
-            for entry, found in zip(self.fetch(indexes, self.matches_all), slices, strict=False):
-                first = found[0]
-                if first + found[1] <= number:
+            indexes = [piece.index for piece in slices if piece[0] + piece[1] > stop]
+            for entry, piece in zip(self.fetch(indexes, self.matches_all), slices, strict=False):
+                first = piece[0]
+                if first + piece[1] <= number:
                     break
-                placed = _placed(axis, entry, found)
-                if self._wanted.wants(placed.part):
-                    number -= self.add_backward(entry, placed, number - first)
+                located = _part_of(sequence, entry, piece)
+                if self._wanted.wants(located.part):
+                    number -= self.add_backward(entry, located, number - first)
                     if number >= first:
                         return number
                 elif self.events_left > 0 and self.bytes_left > 0:
                     number = first - 1
             if number == before:
-                raise _not_indexed(axis, self._partition, number)
+                raise _not_indexed(sequence, self._partition, number)
         if number >= lowest:
             return number
         self.deleted = max(0, self.deleted - (lowest - 1 - number))  # the read ended at `lowest`
@@ -237,14 +237,14 @@ class PageBuilder:
 
     # -- within one part
 
-    def add(self, entry: Entry, placed: PlacedPart, low: int, high: int) -> int:
+    def add(self, entry: Entry, located: LocatedPart, low: int, high: int) -> int:
         """Add a part's events `low` to `high` (zero-based, inclusive). Returns how many fitted or
         are deleted. Raises `Corrupt`."""
-        part, position, at = placed.part, placed.first_position, placed.at
+        part, position, at = located.part, located.first_position, located.at
         count = part.count
         if self.has_holes and low < (dead := min(self._deleted_in(part), high + 1)):
             self.deleted += dead - low
-            return dead - low + (self.add(entry, placed, dead, high) if dead <= high else 0)
+            return dead - low + (self.add(entry, located, dead, high) if dead <= high else 0)
         if high - low + 1 == count <= self.events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
         if self.events_left <= 0:  # the part may begin with deleted events, so `low` can be inside a chunk
@@ -265,9 +265,9 @@ class PageBuilder:
             at += head.stored_size
         return taken
 
-    def add_backward(self, entry: Entry, placed: PlacedPart, high: int) -> int:
+    def add_backward(self, entry: Entry, located: LocatedPart, high: int) -> int:
         """Like `add`, for a part's events from `high` down to 0, last chunk first."""
-        part, position, at = placed.part, placed.first_position, placed.at
+        part, position, at = located.part, located.first_position, located.at
         dead = self._deleted_in(part) if self.has_holes else 0
         if high < dead:
             self.deleted += high + 1
@@ -340,22 +340,22 @@ class PageBuilder:
         return True
 
 
-def _placed(axis: Axis, entry: Entry, found: StreamSlice | TagSlice) -> PlacedPart:
+def _part_of(sequence: EventSequence, entry: Entry, piece: StreamSlice | TagSlice) -> LocatedPart:
     """The part of the entry that the slice points to. Raises `Corrupt` if it does not match the slice."""
-    parts = entry.placed()
-    if found.part < len(parts):
-        placed = parts[found.part]
-        if axis.first_of(placed.part) == found[0] and placed.part.count == found[1]:
-            return placed
+    parts = entry.located_parts()
+    if piece.part < len(parts):
+        located = parts[piece.part]
+        if sequence.first_of(located.part) == piece[0] and located.part.count == piece[1]:
+            return located
     raise Corrupt(
-        f"partition {entry.partition}: the index says that part {found.part} of entry {entry.index} holds "
-        f"{axis.name!r} from {found[0]}, and it does not",
+        f"partition {entry.partition}: the index says that part {piece.part} of entry {entry.index} holds "
+        f"{sequence.name!r} from {piece[0]}, and it does not",
         partition=entry.partition,
     )
 
 
-def _not_indexed(axis: Axis, partition: int, number: int) -> Corrupt:
+def _not_indexed(sequence: EventSequence, partition: int, number: int) -> Corrupt:
     return Corrupt(
-        f"partition {partition}: the index has no entry for number {number} of {axis.name!r}",
+        f"partition {partition}: the index has no entry for number {number} of {sequence.name!r}",
         partition=partition,
     )

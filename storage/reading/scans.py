@@ -65,7 +65,7 @@ class Scan:
             for entry in entries:
                 if until_us and entry.timestamp_us > until_us:
                     return last + 1
-                page.looked_at(entry)
+                page.charge(entry)
                 fetched += len(entry.record)
                 position = _add_entry(page, entry, position)
                 if page.is_full:
@@ -109,7 +109,7 @@ class Scan:
         while low < high:
             middle = (low + high) // 2
             entry = self._entry(middle)
-            self._page.looked_at(entry)
+            self._page.charge(entry)
             if entry.timestamp_us < time_us:
                 low = middle + 1
             else:
@@ -122,14 +122,14 @@ def _add_entry(page: PageBuilder, entry: Entry, position: int) -> int:
     if entry.kind == GAP:
         page.deleted += entry.next_position - position
         return entry.next_position
-    for placed in entry.placed():
-        end = placed.first_position + placed.part.count
+    for located in entry.located_parts():
+        end = located.first_position + located.part.count
         if end <= position:
             continue
-        if not page.covers(entry, placed):
+        if not page.covers(entry, located):
             position = end
             continue
-        position += page.add(entry, placed, position - placed.first_position, placed.part.count - 1)
+        position += page.add(entry, located, position - located.first_position, located.part.count - 1)
         if position < end:
             break
     return position
@@ -140,14 +140,14 @@ def _add_entry_backward(page: PageBuilder, entry: Entry, position: int) -> int:
     if entry.kind == GAP:
         page.deleted += position + 1 - entry.first_position
         return entry.first_position - 1
-    for placed in reversed(entry.placed()):
-        first = placed.first_position
+    for located in reversed(entry.located_parts()):
+        first = located.first_position
         if first > position:
             continue
-        if not page.covers(entry, placed):
+        if not page.covers(entry, located):
             position = first - 1
             continue
-        position -= page.add_backward(entry, placed, position - first)
+        position -= page.add_backward(entry, located, position - first)
         if position >= first:
             break
     return position

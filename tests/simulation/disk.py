@@ -49,7 +49,7 @@ def chunks_of(ids: Sequence[bytes]) -> tuple[Chunk, ...]:
 
 def parts_of(entry: Entry) -> Iterator[tuple[Part, tuple[bytes, ...]]]:
     """The parts of all appends of an entry, in order, each with its event ids."""
-    for placed in entry.placed():
+    for placed in entry.located_parts():
         found = [msgpack.unpackb(chunk.data) for chunk in entry.chunks(placed)]
         yield placed.part, tuple([event[0] for chunk in found for event in chunk])
 

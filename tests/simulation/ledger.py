@@ -76,7 +76,7 @@ class Ledger:
         """Apply the next committed entry."""
         for append in entry.appends:
             self._marks.update((mark.name, mark) for mark in append.marks)
-        for placed in entry.placed():
+        for placed in entry.located_parts():
             part = placed.part
             before, key = self.state(part.stream), (part.stream, part.first_version)
             if before.forever:
@@ -151,7 +151,7 @@ class Ledger:
 
 def events_in(entry: Entry) -> Iterator[tuple[int, Held]]:
     """The events that an entry holds, by position."""
-    for placed in entry.placed():
+    for placed in entry.located_parts():
         part = placed.part
         events = [event for chunk in entry.chunks(placed) for event in msgpack.unpackb(chunk.data)]
         for at, fields in enumerate(events):

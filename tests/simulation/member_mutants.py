@@ -64,7 +64,12 @@ def _any_copy_acknowledges(self: Group, sender: str, reply: AppendReply, now: in
     """An acknowledgement from any replica on a node counts for the replica that is a voter."""
     voters = self.log.configuration.members()
     copies = [generation_of(replica) for replica in voters if node_of(replica) == sender]
-    _on_append_reply(self, sender, replace(reply, copy=copies[0] if copies else reply.copy), now)
+    _on_append_reply(
+        self,
+        sender,
+        replace(reply, replica_generation=copies[0] if copies else reply.replica_generation),
+        now,
+    )
 
 
 _on_append_reply = Group._on_append_reply
@@ -74,7 +79,12 @@ def _any_copy_votes(self: Group, sender: str, reply: VoteReply, now: int) -> Non
     """A node that has lost its replica, including its votes and log, votes as the old replica."""
     voters = self.log.configuration.members()
     copies = [generation_of(replica) for replica in voters if node_of(replica) == sender]
-    _on_vote_reply(self, sender, replace(reply, copy=copies[0] if copies else reply.copy), now)
+    _on_vote_reply(
+        self,
+        sender,
+        replace(reply, replica_generation=copies[0] if copies else reply.replica_generation),
+        now,
+    )
 
 
 _on_vote_reply = Group._on_vote_reply
@@ -86,7 +96,7 @@ def _over_by_the_map(self: Reassignments, group: Group) -> bool:
 
 def _only_voters_vote(self: Group, sender: str, ask: RequestVote, now: int) -> None:
     """A replica that is not a voter in its own log refuses to vote, although its log may just be stale."""
-    if self.votes and replica_name(sender, ask.copy) in self.log.configuration.members():
+    if self.votes and replica_name(sender, ask.replica_generation) in self.log.configuration.members():
         _on_request_vote(self, sender, ask, now)
     else:
         self._answer_vote(sender, ask, granted=False)

@@ -156,7 +156,7 @@ class SimNode:
             seed=world.random.getrandbits(32),
             now=self.clock(),
             replicas=newest.replicas if newest is not None else None,
-            copies=hosting.copies if hosting is not None else None,
+            generations=hosting.copies if hosting is not None else None,
             map_version=newest.version if newest is not None else 0,
         )
         make = self._tools.service or (NodeCode if self.plan.real_node else Service)

@@ -29,7 +29,7 @@ from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Backoff, Context
 from allsource.storage.model.events import Event
-from allsource.storage.model.partition import OWN
+from allsource.storage.model.partition import SYSTEM_PREFIX
 from tests.simulation.calls import Calls
 from tests.simulation.history import History
 from tests.simulation.invariants import CommittedLog, Invariants
@@ -181,7 +181,7 @@ class WorkGroup:
             f"{stream} at {self._handled.get(stream, 0)} of {version}"
             for canonical in self._canonical
             for stream, version in canonical.versions.items()
-            if not stream.startswith(OWN) and self._handled.get(stream, 0) < version
+            if not stream.startswith(SYSTEM_PREFIX) and self._handled.get(stream, 0) < version
         ]
 
     def dismiss(self) -> None:

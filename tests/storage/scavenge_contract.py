@@ -26,7 +26,7 @@ from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, decode_entry, make_entry
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.model.partition import OWN, partition_of
+from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of
 from allsource.storage.model.scavenge import Scavenge, ScavengeProgress, progress_of
 from tests.storage.contract import PARTITIONS, P
 
@@ -88,7 +88,7 @@ class Writer:
             appends=appends,
         )
         self.storage.write([PartitionWrite(P, HardState(self.term, "", entry.index), None, [entry])])
-        self.data |= {(e.stream, e.version): e for e in entry.events() if e.stream[0] != OWN}
+        self.data |= {(e.stream, e.version): e for e in entry.events() if e.stream[0] != SYSTEM_PREFIX}
         return [one.error for one in decisions if isinstance(one, ExpectationFailed)]
 
     def remove(self, command):
@@ -118,7 +118,7 @@ class Writer:
     def stored(self):
         """The events that have data in the log."""
         events = [event for entry in self.entries() for event in entry.events()]
-        return {(e.stream, e.version): e for e in events if e.data and e.stream[0] != OWN}
+        return {(e.stream, e.version): e for e in events if e.data and e.stream[0] != SYSTEM_PREFIX}
 
     def live(self):
         return {key: event for key, event in self.data.items() if event.data}

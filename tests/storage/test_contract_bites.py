@@ -18,7 +18,13 @@ from allsource.storage.embedded import log_repository
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import AppendResult, StreamAppend
-from allsource.storage.model.append import AppendRequest, DuplicateIds, ExpectationFailed, Log, decide
+from allsource.storage.model.append import (
+    AppendRequest,
+    DecisionLog,
+    DuplicateIds,
+    ExpectationFailed,
+    decide,
+)
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Append, Entry, NewAppend, Part, Place
 from allsource.storage.model.errors import AllsourceError, WrongExpectedVersion
@@ -358,19 +364,19 @@ Checked = Sequence[CheckedEvents]
 
 
 class _Forgetful:
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: DecisionLog) -> None:
         self.head, self.tag, self.mark = log.head, log.tag, log.mark
 
     def place_of_append(self, first_event_id: bytes) -> None:
         return None
 
 
-def forgets_retries(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def forgets_retries(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """A retry is stored again."""
     return decide(request, checked, _Forgetful(log))
 
 
-def versions_come_first(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def versions_come_first(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """A retry conflicts with itself."""
     for part in request.parts:
         version, index = log.head(part.stream)
@@ -380,24 +386,26 @@ def versions_come_first(request: AppendRequest, checked: Checked, log: Log) -> D
     return decide(request, checked, log)
 
 
-def looks_at_the_first_id_alone(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def looks_at_the_first_id_alone(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """The ids of further streams are not known."""
     place = log.place_of_append(checked[0].first_id)
     return forgets_retries(request, checked, log) if place is None else DuplicateIds(place)
 
 
-def expects_of_the_first_stream_alone(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def expects_of_the_first_stream_alone(
+    request: AppendRequest, checked: Checked, log: DecisionLog
+) -> Decision:
     """Further streams may be at any version."""
     parts = (*request.parts[:1], *(part._replace(expected=ANY) for part in request.parts[1:]))
     return decide(request._replace(parts=parts), checked, log)
 
 
-def expects_nothing_of_the_tag(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def expects_nothing_of_the_tag(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """An append happens whatever its tag's number is."""
     return decide(request._replace(expected_tag=ANY), checked, log)
 
 
-def moves_marks_anywhere(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def moves_marks_anywhere(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """Back, and for any generation."""
     decision = decide(request._replace(marks=()), checked, log)
     if isinstance(decision, NewAppend):
@@ -405,7 +413,7 @@ def moves_marks_anywhere(request: AppendRequest, checked: Checked, log: Log) -> 
     return decision
 
 
-def forgets_the_marks(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def forgets_the_marks(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """Of an append that has events, too."""
     decision = decide(request, checked, log)
     if isinstance(decision, NewAppend) and request.parts:
@@ -413,7 +421,7 @@ def forgets_the_marks(request: AppendRequest, checked: Checked, log: Log) -> Dec
     return decision
 
 
-def counts_each_stream_for_itself(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def counts_each_stream_for_itself(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """Two streams of a tag get the same numbers."""
     decision = decide(request, checked, log)
     if isinstance(decision, NewAppend):
@@ -425,13 +433,13 @@ def counts_each_stream_for_itself(request: AppendRequest, checked: Checked, log:
     return decision
 
 
-def names_the_newest(request: AppendRequest, checked: Checked, log: Log) -> Decision:
+def names_the_newest(request: AppendRequest, checked: Checked, log: DecisionLog) -> Decision:
     """Of several appends with these ids the newest is named."""
     places = [place for part in checked if (place := log.place_of_append(part.first_id)) is not None]
     return DuplicateIds(max(places)) if places else decide(request, checked, log)
 
 
-DECISION_MUTANTS: list[Callable[[AppendRequest, Checked, Log], Decision]] = [
+DECISION_MUTANTS: list[Callable[[AppendRequest, Checked, DecisionLog], Decision]] = [
     forgets_retries,
     versions_come_first,
     looks_at_the_first_id_alone,
@@ -457,7 +465,7 @@ def test_the_unmutated_decision_passes() -> None:
 
 @pytest.mark.parametrize("mutant", DECISION_MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_broken_decisions_fail_the_contract(
-    mutant: Callable[[AppendRequest, Checked, Log], Decision], monkeypatch: pytest.MonkeyPatch
+    mutant: Callable[[AppendRequest, Checked, DecisionLog], Decision], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_repository, "decide", mutant)
     assert breaks_the_decision(), mutant.__doc__

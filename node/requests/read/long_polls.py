@@ -316,7 +316,7 @@ def _touched(interests: Container[Interest], entries: Iterable[Entry]) -> list[I
                 if interest in interests:
                     touched[interest] = None
             if part.stream.startswith(DELETIONS):  # a tombstone ends a subscription to the stream
-                for placed in entry.placed():
-                    if (interest := (_STREAM, subject_of(entry, placed))) in interests:
+                for located in entry.located_parts():
+                    if (interest := (_STREAM, subject_of(entry, located))) in interests:
                         touched[interest] = None
     return list(touched)

@@ -67,7 +67,7 @@ from allsource.storage.model.history import (
     lineage_details,
     stamped,
 )
-from allsource.storage.model.partition import OWN
+from allsource.storage.model.partition import SYSTEM_PREFIX
 
 Answer = Found | MemberShare
 
@@ -388,9 +388,9 @@ def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
 def _is_system_read(request: ReadRequest) -> bool:
     """Whether a read is for system streams, marks or a consumer group's coordinator."""
     if isinstance(request, ReadStream):
-        return request.stream.startswith(OWN)
+        return request.stream.startswith(SYSTEM_PREFIX)
     if isinstance(request, ListStreams):
-        return request.prefix.startswith(OWN)
+        return request.prefix.startswith(SYSTEM_PREFIX)
     return isinstance(request, ReadMark | GroupHeartbeat)
 
 

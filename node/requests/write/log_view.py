@@ -23,8 +23,8 @@ marks."""
 
 
 class LogView:
-    """The leader's `append.Log`: one partition's newest stream heads, tag numbers, marks and event ids,
-    including uncommitted ones.
+    """The leader's `append.DecisionLog`: one partition's newest stream heads, tag numbers, marks and event
+    ids, including uncommitted ones.
 
     Invariant: the view equals a replay of the core's in-memory log, followed by the appends passed to
     `decided` that are about to be proposed. Storage holds the log up to the last write, and this class
@@ -58,7 +58,7 @@ class LogView:
         """Whether the view holds state that storage does not have yet."""
 
     def head(self, stream: str) -> tuple[int, int]:
-        """See `append.Log.head`."""
+        """See `append.DecisionLog.head`."""
         head = self._heads[stream]
         if head is None:
             head = head_of(self._indexes, self.partition, stream)
@@ -101,7 +101,7 @@ class LogView:
         return place
 
     def has_expired(self, place: Place) -> bool:
-        """See `append.Log.has_expired`."""
+        """See `append.DecisionLog.has_expired`."""
         return was_deleted_by(self._indexes, self.partition, place, self._window_start_us())
 
     def decided(self, new: NewAppend, place: Place) -> None:

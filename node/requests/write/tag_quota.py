@@ -9,23 +9,23 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from allsource.storage.model.append import Log
+from allsource.storage.model.append import DecisionLog
 from allsource.storage.model.entry import Append, Mark, NewAppend
 from allsource.storage.model.errors import AccessDenied
-from allsource.storage.model.partition import OWN, STREAM_ID_BYTES_MAX, tag_of
+from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX, tag_of
 
 LIMIT = "tag_bytes"
 
 
 def mark_of(user: str, tag: str) -> str:
     """The name of the mark whose position is the number of bytes that the user has stored under the tag."""
-    name = f"{OWN}stored/{user}/{tag}"
+    name = f"{SYSTEM_PREFIX}stored/{user}/{tag}"
     if len(name.encode()) <= STREAM_ID_BYTES_MAX:
         return name
-    return f"{OWN}stored/{blake2b(name.encode(), digest_size=16).hexdigest()}"
+    return f"{SYSTEM_PREFIX}stored/{blake2b(name.encode(), digest_size=16).hexdigest()}"
 
 
-def charge_quota(new: NewAppend, user: str, bytes_max: int, marks: Log) -> NewAppend:
+def charge_quota(new: NewAppend, user: str, bytes_max: int, marks: DecisionLog) -> NewAppend:
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
     exceed `bytes_max`."""
     added: dict[str, int] = {}

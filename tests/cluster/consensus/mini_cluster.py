@@ -36,13 +36,13 @@ class Node:
     def __init__(self, name: str, present: ClusterMap, now: int, *, joins: bool) -> None:
         self.name = name
         self.disks: dict[int, Disk] = {}
-        self.copies: dict[int, int] = {}
+        self.generations: dict[int, int] = {}
         self.map = present
         self.released: list[int] = []
         if not joins:
             for partition in range(present.partitions + 1):
                 if (copy := present.generation_at(partition, name)) is not None:
-                    self.disks[partition], self.copies[partition] = Disk(), copy
+                    self.disks[partition], self.generations[partition] = Disk(), copy
         self.core = MultiRaft(
             name,
             tuple(member.id for member in present.members),
@@ -55,7 +55,7 @@ class Node:
             seed=1,
             now=now,
             replicas=present.replicas,
-            copies=self.copies,
+            generations=self.generations,
             map_version=present.version,
         )
         self.begin_copies(now)
@@ -77,7 +77,7 @@ class Node:
             if copy is None and partition == self.map.control:  # every member replicates it
                 copy = self.map.version
             if copy is not None and partition not in self.disks:
-                self.disks[partition], self.copies[partition] = Disk(), copy
+                self.disks[partition], self.generations[partition] = Disk(), copy
                 self.core.host(PartitionState(partition), copy, now)
 
 
@@ -146,7 +146,7 @@ class MiniCluster:
         node = self.nodes[name]
         for partition in list(node.disks):
             node.core.quarantine(partition, "damaged", self.now)
-            del node.disks[partition], node.copies[partition]
+            del node.disks[partition], node.generations[partition]
         self.settle()
         renewed = tuple(
             tuple(f"{name}@{self.map.version + 1}" if replica == name else replica for replica in row)
@@ -182,7 +182,7 @@ class MiniCluster:
                 self._post.extend((node.name, peer, beat) for peer, beat in ready.beats.items())
                 for partition in ready.released:
                     node.released.append(partition)
-                    del node.disks[partition], node.copies[partition]
+                    del node.disks[partition], node.generations[partition]
                     node.begin_copies(self.now)
         return found
 

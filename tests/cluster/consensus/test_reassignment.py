@@ -174,7 +174,7 @@ def test_a_replica_is_caught_up_only_when_it_has_stored_its_entries() -> None:
     bench.elect()
     leadership, term, last = bench.group.leadership, bench.group.term, bench.group.log.last_index
     assert leadership is not None
-    bench.group.beat("d", GroupStatus(0, term, "a", 0, copy=1), bench.now)
+    bench.group.beat("d", GroupStatus(0, term, "a", 0, replica_generation=1), bench.now)
     (guest,) = leadership.non_voters()
     guest.waits = False
     bench.sent()

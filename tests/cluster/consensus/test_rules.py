@@ -788,7 +788,7 @@ def test_rule_39_a_vote_is_given_to_one_replica() -> None:
     """A new replica has lost the old one's state, so it must ask for its own votes."""
     bench = Bench()
     bench.ask_vote("b", 1, (1, 0))
-    bench.step("b", RequestVote(0, 1, 1, 0, False, False, copy=7))
+    bench.step("b", RequestVote(0, 1, 1, 0, False, False, replica_generation=7))
     assert [m.granted for _, m in bench.sent() if isinstance(m, VoteReply)] == [True, False]
     assert bench.group.vote == "b"
 
@@ -796,18 +796,18 @@ def test_rule_39_a_vote_is_given_to_one_replica() -> None:
 def test_rule_39_the_vote_of_another_replica_does_not_count() -> None:
     bench = Bench()
     bench.pass_time(SECOND)
-    bench.step("b", VoteReply(0, 1, True, True, copy=7))
+    bench.step("b", VoteReply(0, 1, True, True, replica_generation=7))
     assert bench.group.role == Role.PRECANDIDATE
     bench.step("b", VoteReply(0, 1, True, True))
     assert bench.group.role == Role.CANDIDATE
-    bench.step("b", VoteReply(0, 1, True, False, copy=7))
+    bench.step("b", VoteReply(0, 1, True, False, replica_generation=7))
     assert bench.group.leadership is None
 
 
 def test_rule_39_the_acknowledgement_of_another_replica_does_not_count() -> None:
     bench = Bench()
     bench.elect("b")
-    bench.step("b", AppendReply(0, bench.group.term, True, 2, 0, copy=7))
+    bench.step("b", AppendReply(0, bench.group.term, True, 2, 0, replica_generation=7))
     assert bench.group.commit == 1
     bench.accept("b")
     assert bench.group.commit == 2

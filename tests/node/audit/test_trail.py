@@ -40,8 +40,8 @@ class Store:
             wall_us=lambda: 0,
         )
 
-    def submit(self, request: Any, *, reply: Any, own: bool, **_: Any) -> None:
-        assert own
+    def submit(self, request: Any, *, reply: Any, is_system: bool, **_: Any) -> None:
+        assert is_system
         self.asked.append(request)
         if self.answers:
             reply(self.answers.pop(0))

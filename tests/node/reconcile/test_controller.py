@@ -68,8 +68,8 @@ class Case:
             read_bytes_per_s=1 << 30,
         )
 
-    def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, own: bool, **_: Any) -> None:
-        assert own
+    def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, is_system: bool, **_: Any) -> None:
+        assert is_system
         self.asked.append(request)
         if self.fails is not None:
             reply(self.fails)

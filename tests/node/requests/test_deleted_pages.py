@@ -15,7 +15,7 @@ from allsource.storage.model import deletions
 from allsource.storage.model.chunks import unpack_chunk
 from allsource.storage.model.errors import NotFound, StreamDeleted
 from allsource.storage.model.log import PartitionWrite
-from allsource.storage.model.partition import OWN, tag_of
+from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
 from allsource.storage.reading import backlog
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, STREAMS, TAG, A, Writer
@@ -30,7 +30,10 @@ def read_all(pages, request, bound):
         events += page.events()
         deleted += page.deleted
         sent |= {
-            event[2] for run in page.slices if run.stream[:1] != OWN for event in unpack_chunk(run.chunk)
+            event[2]
+            for run in page.slices
+            if run.stream[:1] != SYSTEM_PREFIX
+            for event in unpack_chunk(run.chunk)
         }
         if not page.next_from or page.next_from > getattr(page, "last_position", page.next_from):
             return events, deleted, sent - {b""}
@@ -68,7 +71,7 @@ def check_reads(writer, pages, limit):
     for request, expected, total in reads:
         for forward in (True, False):
             events, deleted, sent = read_all(pages, request._replace(forward=forward), bound)
-            assert [e for e in events if e.stream[0] != OWN] == expected[:: 1 if forward else -1]
+            assert [e for e in events if e.stream[0] != SYSTEM_PREFIX] == expected[:: 1 if forward else -1]
             assert len(events) + deleted == total
             assert sent <= {event.data for event in live}
 

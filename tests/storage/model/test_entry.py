@@ -24,9 +24,9 @@ from allsource.storage.model.entry import (
     Append,
     Configuration,
     Entry,
+    LocatedPart,
     Mark,
     NewAppend,
-    PlacedPart,
     check_record,
     decode_entry,
     make_entry,
@@ -179,7 +179,7 @@ def test_entries_without_events_take_no_position() -> None:
     for kind, payload in ((NOOP, b""), (CONFIG, Configuration(("n1",)).encode())):
         made = entry(kind=kind, appends=(), payload=payload)
         assert made.next_position == made.first_position
-        assert (made.events(), made.parts, made.placed()) == ([], (), [])
+        assert (made.events(), made.parts, made.located_parts()) == ([], (), [])
         assert decode_entry(made.record).payload() == payload
 
 
@@ -407,7 +407,10 @@ def test_every_append_of_an_entry_has_its_own_place() -> None:
     for ordinal, wanted in enumerate((("a", "b{t}"), ("a",))):
         for stream, chunks in zip(wanted, made.content(ordinal), strict=True):
             (placed,) = [
-                p for p in made.placed() if p.part in made.stored(ordinal).parts if p.part.stream == stream
+                p
+                for p in made.located_parts()
+                if p.part in made.stored(ordinal).parts
+                if p.part.stream == stream
             ]
             assert chunks == made.chunks(placed)
     assert [len(chunks) for chunks in made.content(0)] == [1, 1]
@@ -424,13 +427,13 @@ def test_content_is_found_after_appends_of_several_parts() -> None:
 def test_part_offsets_point_at_their_chunks() -> None:
     made = entry()
     at = HEADER_BYTES + len(made.payload())
-    placed = made.placed()
+    placed = made.located_parts()
     assert [p.first_position for p in placed] == [20, 22, 23]
     for one, data in zip(placed, (data for new in _appends_of(made) for data in new), strict=True):
         assert one.at == at
         assert made.record[at : at + len(data)] == data
         at += len(data)
-    assert made.placed() is placed, "worked out once"
+    assert made.located_parts() is placed, "worked out once"
 
 
 def _appends_of(made: Entry) -> list[tuple[bytes, ...]]:
@@ -451,11 +454,11 @@ def test_a_chunk_is_stored_unchanged() -> None:
 # -- reading some of it
 
 
-def long_entry() -> tuple[Entry, PlacedPart]:
+def long_entry() -> tuple[Entry, LocatedPart]:
     """600 events of one stream in three chunks, after another part."""
     made = entry(appends=(together(part("b", 1), new_append(("a{t}", 11, 101, pack_events(events(600))))),))
     assert [head.count for head in made.parts[1].chunks] == [256, 256, 88]
-    return made, made.placed()[1]
+    return made, made.located_parts()[1]
 
 
 def test_the_events_of_a_part_are_numbered_across_its_chunks() -> None:
@@ -480,9 +483,9 @@ def test_a_damaged_chunk_fails_only_when_it_is_read() -> None:
         with pytest.raises(Corrupt, match=r"a chunk of 'a\{t\}' fails its CRC"):
             decode_entry(read.record)
         with pytest.raises(Corrupt, match="log record 3/9: a chunk fails its CRC") as caught:
-            read.events_of(read.placed()[1])
+            read.events_of(read.located_parts()[1])
         assert caught.value.details == {"partition": 3}
-        assert read.events_of(read.placed()[0]) == made.events_of(made.placed()[0])
+        assert read.events_of(read.located_parts()[0]) == made.events_of(made.located_parts()[0])
         at += head.stored_size
 
 
