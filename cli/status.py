@@ -15,19 +15,17 @@ import click
 from click.core import ParameterSource
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, NodeStatus, node_rows, owner_map
+from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.members.progress import Progress
 from allsource.cli.members.report import check_health
-from allsource.cli.options import (
-    check_option,
-    json_option,
-)
+from allsource.cli.options import check_option, json_option
 from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.web import Web
 from allsource.client import AccessDenied, GroupState, Unavailable
+from allsource.cluster.membership.status import NodeView
 from allsource.config.backends import BACKENDS
 from allsource.storage.model.printable import pluralize
 
@@ -163,10 +161,10 @@ class NodeSecurity(NamedTuple):
     """Why the node's figures are unknown; empty if they are known."""
 
 
-async def ask_members(web: Web, members: Sequence[NodeStatus], timeout_s: float) -> list[NodeSecurity]:
+async def ask_members(web: Web, members: Sequence[NodeView], timeout_s: float) -> list[NodeSecurity]:
     """Ask every member for its modes and its insecure calls."""
 
-    async def ask(member: NodeStatus) -> NodeSecurity:
+    async def ask(member: NodeView) -> NodeSecurity:
         try:
             return _read(member.id, await admin.request_json("GET", member.http_address, "/v1/cluster"))
         except AdminError as error:

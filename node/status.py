@@ -11,7 +11,9 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.reassignment import Reassignment
@@ -21,6 +23,14 @@ from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.replica_names import node_of
+from allsource.cluster.membership.status import (
+    CatchingUp,
+    ClusterView,
+    MoveView,
+    NodeView,
+    PartitionView,
+    RetentionHold,
+)
 from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
@@ -55,13 +65,15 @@ STATUS_CACHE_US = 10_000
 BEHIND_MAX = 1_000
 """The most entries, over all partitions, that a ready node may lack. A busy follower always lacks some."""
 
+_T = TypeVar("_T")
+
 
 def shared(
-    draw: Callable[[], dict[str, Any]],
+    draw: Callable[[], _T],
     stamp: Callable[[], object],
     now_us: Callable[[], int],
     good_for_us: int = STATUS_CACHE_US,
-) -> Callable[[], dict[str, Any]]:
+) -> Callable[[], _T]:
     """Cache the result of `draw` for `good_for_us`, or until `stamp` changes.
 
     Describing the cluster takes nearly a millisecond, and a hundred clients that connect together all ask
@@ -69,14 +81,14 @@ def shared(
     older state. The expiry, by the monotonic clock `now_us`, covers the rest, such as which peers are
     silent.
     """
-    drawn: dict[str, Any] = {}
+    drawn: _T | None = None
     drawn_at: object = None
     until_us = 0
 
-    def cached() -> dict[str, Any]:
+    def cached() -> _T:
         nonlocal drawn, drawn_at, until_us
         now, at = now_us(), stamp()
-        if now >= until_us or at != drawn_at:
+        if drawn is None or now >= until_us or at != drawn_at:
             drawn, drawn_at, until_us = draw(), at, now + good_for_us
         return drawn
 
@@ -116,9 +128,13 @@ class NodeStatus:
         self.insecure_callers = InsecureCallers()
         """The callers that this node accepts only in a transitional mode."""
         self._group_lags = GroupLags(settings.partitions, time.monotonic)
-        self._recently_stored = shared(
-            self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
+        self._stored_bytes = shared(
+            lambda: stored_bytes(storage.properties()),
+            lambda: None,
+            lambda: int(time.monotonic() * 1e6),
+            _STORED_BYTES_US,
         )
+        """Returns the approximate size of this node's store, or 0 if the backend does not report it."""
         self._has_caught_up = False
         """Whether the node has caught up since it started. Later lag does not make it unready."""
 
@@ -136,9 +152,7 @@ class NodeStatus:
         """The HTTP address of each other member that is up."""
         nodes = map(self._node, self._map().members)
         return {
-            one["id"]: one["http_address"]
-            for one in nodes
-            if one["state"] == UP and one["id"] != self._node_id
+            node.id: node.http_address for node in nodes if node.state == UP and node.id != self._node_id
         }
 
     @property
@@ -156,31 +170,39 @@ class NodeStatus:
 
     def describe(self) -> dict[str, Any]:
         """The cluster as JSON."""
+        status: dict[str, Any] = msgspec.to_builtins(self._view())
+        return status
+
+    def _view(self) -> ClusterView:
+        tls, auth = self._settings.tls, self._settings.auth
         promise, newest, member = guarantee_of(self._settings), self._map(), self._member()
-        return {
-            "node": self._node_id,
-            "pid": os.getpid(),
-            "version": VERSION,
-            "cluster": self._settings.cluster_name,
-            "cluster_id": self._settings.cluster_id,
-            "founding_id": self.founding_id(),
-            "storage": self._settings.storage.backend,
-            "durability": promise.durability,
-            "durability_means": promise.meaning,
-            "open_to_others": exposure_of(self._settings),
-            **_modes(self._settings),
-            "insecure_calls": self.insecure_callers.metrics(),
-            "clock_warnings": member.clock_watch.warnings() if member is not None else [],
-            "retention_holds": [one._asdict() for one in member.retention.holds] if member else [],
-            "suspended_policies": self._suspended_policies(),
-            "replication_factor": newest.replication_factor,
-            "map_version": newest.version,
-            "has_deletions": self._storage.has_deletions,
-            **self._recently_stored(),
-            "nodes": [self._node(one) for one in newest.members],
-            "partitions": [self._partition(newest, p) for p in range(newest.partitions)],
-            "moves": [_move(one) for one in self._moves()],
-        }
+        holds = member.retention.holds if member is not None else ()
+        return ClusterView(
+            node=self._node_id,
+            pid=os.getpid(),
+            version=VERSION,
+            cluster=self._settings.cluster_name,
+            cluster_id=self._settings.cluster_id,
+            founding_id=self.founding_id(),
+            storage=self._settings.storage.backend,
+            durability=promise.durability,
+            durability_means=promise.meaning,
+            open_to_others=exposure_of(self._settings),
+            tls_mode=(tls.mode or "require") if tls.is_on else "off",
+            auth_mode=("optional" if auth.is_optional else "required") if auth.users_file else "off",
+            transition=transition_of(self._settings),
+            insecure_calls=self.insecure_callers.metrics(),
+            clock_warnings=tuple(member.clock_watch.warnings()) if member is not None else (),
+            retention_holds=tuple(RetentionHold(**hold._asdict()) for hold in holds),
+            suspended_policies=self._suspended_policies(),
+            replication_factor=newest.replication_factor,
+            map_version=newest.version,
+            has_deletions=self._storage.has_deletions,
+            stored_bytes=self._stored_bytes(),
+            nodes=tuple(map(self._node, newest.members)),
+            partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),
+            moves=tuple(map(_move, self._moves())),
+        )
 
     def _suspended_policies(self) -> list[dict[str, Any]] | None:
         member = self._member()
@@ -188,22 +210,22 @@ class NodeStatus:
             return None
         return [policy.as_json() for policy in member.retention.stored.policies]
 
-    def _node(self, one: MapMember) -> dict[str, Any]:
-        node_id, member, at = one.id, self._member(), self.locate(one)
-        return {
-            "id": node_id,
-            "state": self._state(node_id),
-            "silent_s": member.core.detector.silent_us(node_id) // 1_000_000 if member is not None else 0,
-            "membership": one.state.value,
-            "zone": one.zone,
-            "yields": member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
-            "damaged": list(member.core.damaged.get(node_id, ())) if member is not None else [],
-            "incarnation": self._incarnations.get(node_id, 0),
-            "compiled": self._compiled.get(node_id),
-            "log_format": self.format_of(node_id),
-            "address": written_address(at.host, at.port),
-            "http_address": written_address(at.host, at.http_port),
-        }
+    def _node(self, node: MapMember) -> NodeView:
+        node_id, member, at = node.id, self._member(), self.locate(node)
+        return NodeView(
+            id=node_id,
+            state=self._state(node_id),
+            silent_s=member.core.detector.silent_us(node_id) // 1_000_000 if member is not None else 0,
+            membership=node.state.value,
+            zone=node.zone,
+            yields=member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
+            damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
+            incarnation=self._incarnations.get(node_id, 0),
+            compiled=self._compiled.get(node_id),
+            log_format=self.format_of(node_id),
+            address=written_address(at.host, at.port),
+            http_address=written_address(at.host, at.http_port),
+        )
 
     def _state(self, node_id: str) -> str:
         if node_id == self._node_id:
@@ -211,37 +233,33 @@ class NodeStatus:
         member = self._member()
         return _UNJOINED_PEER_STATE if member is None else member.core.detector.state(node_id)
 
-    def _partition(self, newest: ClusterMap, partition: int) -> dict[str, Any]:
+    def _partition(self, newest: ClusterMap, partition: int) -> PartitionView:
         member = self._member()
         commit = member.replica.commit_index(partition) if member is not None else 0
-        return {
-            "partition": partition,
-            "owner": member.replica.leader_of(partition) if member is not None else None,
-            "term": member.replica.term_of(partition) if member is not None else 0,
-            "replicas": self._voters(partition, newest.nodes_of(partition)),
-            "wanted": list(newest.nodes_of(partition)),
-            "commit_index": commit,
-            "last_position": _last_position(member, partition, commit) if member is not None else 0,
-            "damaged": self.damaged.get(partition),
-        }
+        return PartitionView(
+            partition=partition,
+            owner=member.replica.leader_of(partition) if member is not None else None,
+            term=member.replica.term_of(partition) if member is not None else 0,
+            replicas=self._voters(partition, newest.nodes_of(partition)),
+            wanted=newest.nodes_of(partition),
+            commit_index=commit,
+            last_position=_last_position(member, partition, commit) if member is not None else 0,
+            damaged=self.damaged.get(partition),
+        )
 
-    def _voters(self, partition: int, wanted: tuple[str, ...]) -> list[str]:
+    def _voters(self, partition: int, wanted: tuple[str, ...]) -> tuple[str, ...]:
         """The voters according to this node's log, or the target replicas if it has no such log."""
         member = self._member()
         group = member.core.groups.get(partition) if member is not None else None
         if group is None:
-            return list(wanted)
+            return wanted
         voters, _, outgoing, _ = group.log.configuration
-        return list(_nodes_in_order((*voters, *outgoing), wanted))
+        return _nodes_in_order((*voters, *outgoing), wanted)
 
     def _moves(self) -> list[Reassignment]:
         """The reassignments in progress for the partitions that this node leads."""
         member = self._member()
         return member.core.moves() if member is not None else []
-
-    def _stored(self) -> dict[str, int]:
-        """The approximate size of this node's store, or 0 if the backend does not report it."""
-        return {"stored_bytes": stored_bytes(self._storage.properties())}
 
     # -- /health/ready
 
@@ -345,7 +363,10 @@ class NodeStatus:
         for state in MemberState:
             yield "members", sum(node.state is state for node in newest.members), state.value
         yield "moves", len(moves)
-        yield "moves_missing_entries", sum(new.lacks or 0 for move in moves for new in move.catching_up)
+        yield (
+            "moves_missing_entries",
+            sum(new.lacks or 0 for move in moves for new in move.catching_up),
+        )
         yield "partitions_unavailable", len(self._unavailable(self._member()))
         for peer in sorted(node.id for node in newest.members if node.id != self._node_id):
             for liveness in (UP, SUSPECT, DOWN):
@@ -380,15 +401,6 @@ class NodeStatus:
         return {**self._storage.properties(), **own}
 
 
-def _modes(settings: Settings) -> dict[str, str]:
-    tls, auth = settings.tls, settings.auth
-    return {
-        "tls_mode": (tls.mode or "require") if tls.is_on else "off",
-        "auth_mode": ("optional" if auth.is_optional else "required") if auth.users_file else "off",
-        "transition": transition_of(settings),
-    }
-
-
 def _is_led(member: ServingNode, partition: int) -> bool:
     """Whether the partition has a live leader, according to the local replica or else to heartbeats."""
     leader, registry = member.replica.leader_of(partition), member.core.registry
@@ -401,15 +413,15 @@ def _listed(partitions: Iterable[int]) -> str:
     return ", ".join(map(str, partitions))
 
 
-def _move(one: Reassignment) -> dict[str, Any]:
-    return {
-        "partition": one.partition,
-        "voters": list(dict.fromkeys(map(node_of, one.voters))),
-        "wanted": list(map(node_of, one.target)),
-        "catching_up": [
-            {"node": node_of(copy.replica), "missing_entries": copy.lacks} for copy in one.catching_up
-        ],
-    }
+def _move(move: Reassignment) -> MoveView:
+    return MoveView(
+        partition=move.partition,
+        voters=tuple(dict.fromkeys(map(node_of, move.voters))),
+        wanted=tuple(map(node_of, move.target)),
+        catching_up=tuple(
+            CatchingUp(node=node_of(new.replica), missing_entries=new.lacks) for new in move.catching_up
+        ),
+    )
 
 
 @lru_cache(maxsize=1024)

@@ -1,117 +1,30 @@
-"""Parses `GET /v1/cluster`, one node's view of the cluster, into typed values."""
+"""Parses `GET /v1/cluster`, one node's view of the cluster, and merges and formats such views."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from typing import Any
+
+import msgspec
+from msgspec.structs import replace
 
 from allsource.cli.numbers import ranges
 from allsource.cluster.membership.liveness import DOWN
+from allsource.cluster.membership.status import ClusterView, NodeView, PartitionView
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
-    """A member as the responding node sees it. `state`: up, suspect or down. `yields`: its disk is nearly
-    full, so it gives up its leaderships. `damaged`: the partitions whose replica on it is corrupt.
-    `membership`: joining, member or leaving."""
-
-    id: str
-    state: str
-    yields: bool
-    damaged: tuple[int, ...]
-    incarnation: int
-    address: str
-    http_address: str
-    membership: str = "member"
-    zone: str = ""
-    silent_s: int = 0
-    """Seconds since the responding node last heard from it."""
-    compiled: bool | None = None
-    """Whether it runs compiled code. None if the nodes have not met, or one of them is too old to tell."""
-
-
-@dataclass(frozen=True, slots=True)
-class MoveStatus:
-    """A partition that the responding node leads and whose replicas do not match the cluster map yet."""
-
-    partition: int
-    voters: tuple[str, ...]
-    """The nodes that currently vote."""
-    wanted: tuple[str, ...]
-    catching_up: Mapping[str, int | None]
-    """By node, how many entries its new replica lacks; None if it has not responded."""
-
-
-@dataclass(frozen=True, slots=True)
-class PartitionStatus:
-    """A partition as the responding node sees it. The indexes are those of its replica, or 0 without
-    one."""
-
-    partition: int
-    owner: str | None
-    term: int
-    replicas: tuple[str, ...]
-    commit_index: int
-    last_position: int
-    wanted: tuple[str, ...] = ()
-    """The target replicas in the cluster map, preferred leader first. `replicas` are the current ones."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterStatus:
-    """The response of `GET /v1/cluster`."""
-
-    node: str
-    pid: int
-    """The process id of the responding node."""
-    cluster: str
-    storage: str
-    """The backend: rocksdb, postgres or memory."""
-    durability: str
-    """The durability of an acknowledged write: fsync, os or memory."""
-    durability_means: str
-    """A sentence that explains `durability`."""
-    nodes: tuple[NodeStatus, ...]
-    partitions: tuple[PartitionStatus, ...]
-    map_version: int = 0
-    stored_bytes: int = 0
-    """The size of the responding node's store; 0 if the backend cannot tell."""
-    moves: tuple[MoveStatus, ...] = ()
-    open_to_others: str = ""
-    """A warning about what anyone on the network can do; empty if there is none."""
-    founding_id: str = ""
-    """Empty if the node is not a member yet, or runs a version without founding ids."""
-    clock_warnings: tuple[str, ...] = ()
-    """A sentence for each problem with a clock that the responding node sees."""
-    transition: str = ""
-    """A warning while the responding node accepts plain or anonymous callers besides secure ones."""
+class ClusterStatus(ClusterView, frozen=True, kw_only=True):
+    """The response of `GET /v1/cluster`, with the queries that the commands share."""
 
     @classmethod
     def read(cls, value: Mapping[str, Any]) -> ClusterStatus:
-        """Parse the JSON response. Older nodes omit some fields."""
-        return cls(
-            value["node"],
-            value["pid"],
-            value["cluster"],
-            value["storage"],
-            value["durability"],
-            value["durability_means"],
-            tuple(_node(one) for one in value["nodes"]),
-            tuple(_partition(one) for one in value["partitions"]),
-            value.get("map_version", 0),
-            value.get("stored_bytes", 0),
-            tuple(_move(one) for one in value.get("moves", ())),
-            value.get("open_to_others", ""),
-            value.get("founding_id", ""),
-            tuple(value.get("clock_warnings", ())),
-            value.get("transition", ""),
-        )
+        """Parse the JSON response. Raises `ValueError` if it is not a node's status."""
+        return msgspec.convert(value, cls)
 
     @property
     def lacking(self) -> int:
         """How many entries the new replicas are known to lack."""
-        return sum(lacks or 0 for move in self.moves for lacks in move.catching_up.values())
+        return sum(lacks or 0 for move in self.moves for lacks in move.missing_entries.values())
 
     def owners(self) -> tuple[str | None, ...]:
         """The leader of each partition, by partition number."""
@@ -125,43 +38,6 @@ class ClusterStatus:
     def owned_by(self, node_id: str) -> list[int]:
         """The partitions that a node leads."""
         return [part.partition for part in self.partitions if part.owner == node_id]
-
-
-def _node(value: Mapping[str, Any]) -> NodeStatus:
-    return NodeStatus(
-        value["id"],
-        value["state"],
-        value["yields"],
-        tuple(value["damaged"]),
-        value["incarnation"],
-        value["address"],
-        value["http_address"],
-        value.get("membership", "member"),
-        value.get("zone", ""),
-        value.get("silent_s", 0),
-        value.get("compiled"),
-    )
-
-
-def _move(value: Mapping[str, Any]) -> MoveStatus:
-    return MoveStatus(
-        value["partition"],
-        tuple(value["voters"]),
-        tuple(value["wanted"]),
-        {one["node"]: one["missing_entries"] for one in value["catching_up"]},
-    )
-
-
-def _partition(value: Mapping[str, Any]) -> PartitionStatus:
-    return PartitionStatus(
-        value["partition"],
-        value["owner"],
-        value["term"],
-        tuple(value["replicas"]),
-        value["commit_index"],
-        value["last_position"],
-        tuple(value.get("wanted", ())),
-    )
 
 
 def founding_conflict(statuses: Iterable[ClusterStatus | None], known: str = "") -> str:
@@ -183,7 +59,7 @@ def founding_conflict(statuses: Iterable[ClusterStatus | None], known: str = "")
     )
 
 
-def together(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
+def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
     """Merge the statuses of several nodes. The newest one is the base, since an isolated node's is stale
     and a new node's is empty. Replicas and moves come from each partition's leader."""
     newest = max(
@@ -193,7 +69,7 @@ def together(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
         return None
     by_node = {status.node: status for status in statuses}
 
-    def leader_view(one: PartitionStatus) -> PartitionStatus:
+    def leader_view(one: PartitionView) -> PartitionView:
         owner = by_node.get(one.owner or "")
         return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
 
@@ -222,7 +98,7 @@ def node_rows(status: ClusterStatus) -> list[list[str]]:
     ]
 
 
-def _state(node: NodeStatus) -> str:
+def _state(node: NodeView) -> str:
     words = [node.state]
     if node.membership != "member":
         words.append(node.membership)

@@ -9,10 +9,11 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from allsource.cli.control.status import ClusterStatus, NodeStatus, owner_map
+from allsource.cli.control.status import ClusterStatus, owner_map
 from allsource.cli.launch.overview import ChildState, NodeSample, Overview, up
 from allsource.cli.numbers import duration, show_rate, size
 from allsource.cluster.membership.liveness import UP
+from allsource.cluster.membership.status import NodeView
 from allsource.storage.model.printable import pluralize
 
 GOOD, DOUBT, BAD, HEAD, FAINT = "green", "yellow", "bold red", "bold", "dim"
@@ -170,7 +171,7 @@ def _state(overview: Overview, node: NodeSample) -> Span:
     return Span("silent", BAD)  # the process exists but does not respond
 
 
-def _node_statuses(overview: Overview) -> tuple[NodeStatus, ...]:
+def _node_statuses(overview: Overview) -> tuple[NodeView, ...]:
     return overview.status.nodes if overview.status is not None else ()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
-from allsource.cli.control.status import together
+from allsource.cli.control.status import merge_statuses
 from allsource.cli.init.steps import EXAMPLE_APPEND, EXAMPLE_BODY
 from allsource.cli.launch.supervisor import Child
 from allsource.cli.output import echo_json, note, our_command, say
@@ -93,7 +93,7 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:
     """Advice about members that the config file does not list; "" if it lists them all."""
-    status = together([child.status for child in children if child.status is not None])
+    status = merge_statuses([child.status for child in children if child.status is not None])
     here = {child.id for child in children}
     others = [node for node in status.nodes if node.id not in here] if status is not None else []
     if not others:

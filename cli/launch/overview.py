@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
 
-from allsource.cli.control.status import ClusterStatus, together
+from allsource.cli.control.status import ClusterStatus, merge_statuses
 from allsource.cli.numbers import describe_partitions
 from allsource.cluster.membership.liveness import UP
 
@@ -70,7 +70,7 @@ class Overview:
     @cached_property
     def status(self) -> ClusterStatus | None:
         """The merged status of the nodes that respond."""
-        return together([node.status for node in self.nodes if node.status is not None])
+        return merge_statuses([node.status for node in self.nodes if node.status is not None])
 
     def membership(self, node_id: str) -> str:
         """Whether a node is a member, or is joining or leaving; "" if the cluster does not know it."""

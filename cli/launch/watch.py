@@ -16,11 +16,12 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.control.status import ClusterStatus, NodeStatus, founding_conflict, together
+from allsource.cli.control.status import ClusterStatus, founding_conflict, merge_statuses
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.overview import ChildState, NodeSample
 from allsource.cli.launch.supervisor import Child, Display
 from allsource.cli.web import Web, trust_of
+from allsource.cluster.membership.status import NodeView
 from allsource.config.load import ConfigFault, load_unfinished
 from allsource.storage.model.errors import AllsourceError
 
@@ -78,7 +79,7 @@ class Unlaunched:
         self._children = children
         self._config = config
         self._web = web
-        self._known: list[NodeStatus] = []
+        self._known: list[NodeView] = []
         self.samples: list[NodeSample] = []
 
     async def watch(self) -> None:
@@ -91,16 +92,16 @@ class Unlaunched:
                 )
                 await asyncio.sleep(_AFTERWARDS_S)
 
-    def _members(self) -> list[NodeStatus]:
+    def _members(self) -> list[NodeView]:
         """The members according to the nodes that respond. If none does, the last known ones."""
         nodes: list[Child | NodeSample] = [*self._children, *self.samples]
-        status = together([node.status for node in nodes if node.status is not None])
+        status = merge_statuses([node.status for node in nodes if node.status is not None])
         if status is not None:
             launched = {child.id for child in self._children}
             self._known = [node for node in status.nodes if node.id not in launched]
         return self._known
 
-    async def _sample(self, member: NodeStatus, session: _Session) -> NodeSample:
+    async def _sample(self, member: NodeView, session: _Session) -> NodeSample:
         ready, status = await _ask(member.id, member.http_address, session.admin)
         return NodeSample(
             member.id,
@@ -116,7 +117,7 @@ class Unlaunched:
 
 def _members(children: Sequence[Child]) -> list[str]:
     """The children that are members. A removed node may serve briefly until it learns of its removal."""
-    status = together([child.status for child in children if child.status is not None])
+    status = merge_statuses([child.status for child in children if child.status is not None])
     members = {node.id for node in status.nodes} if status is not None else set()
     return [child.id for child in children if child.id in members]
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from allsource.cli.control.status import ClusterStatus, NodeStatus, PartitionStatus, together
+from allsource.cli.control.status import ClusterStatus, merge_statuses
 from allsource.client.cluster_map import read_address
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.liveness import DOWN
+from allsource.cluster.membership.status import NodeView, PartitionView
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ class Progress:
         ]
 
     @property
-    def in_transition(self) -> list[NodeStatus]:
+    def in_transition(self) -> list[NodeView]:
         """Members that are joining or leaving."""
         return [node for node in self.newest.nodes if node.membership != "member"]
 
@@ -47,7 +48,7 @@ class Progress:
         return [part.partition for part in ownerless if part.wanted and joining.issuperset(part.wanted)]
 
     @property
-    def off_preferred_leader(self) -> list[PartitionStatus]:
+    def off_preferred_leader(self) -> list[PartitionView]:
         """Partitions that are not led by their preferred leader, although it is available."""
         able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
         ownerless = self.newest.ownerless()
@@ -74,7 +75,7 @@ class Progress:
 
 def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> Progress | None:
     """Merge the statuses. Returns None while no node knows this version of the map."""
-    newest = together(statuses)
+    newest = merge_statuses(statuses)
     if newest is None or newest.map_version < version:
         return None
     answered = {status.node: status for status in statuses}
@@ -91,13 +92,13 @@ def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> Progress | 
 def living(statuses: Sequence[ClusterStatus]) -> frozenset[str]:
     """The members that are not down, according to their peers. A node with an empty directory responds to
     us but is not a member."""
-    newest = together(statuses)
+    newest = merge_statuses(statuses)
     return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
 
 
 def listening(statuses: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
     """Where each member that is not down listens: by its own report, or else by that of the others."""
-    newest = together(statuses)
+    newest = merge_statuses(statuses)
     reports = {node.id: node for node in newest.nodes} if newest else {}
     reports |= {node.id: node for status in statuses for node in status.nodes if node.id == status.node}
     up = living(statuses)
@@ -110,7 +111,7 @@ def listening(statuses: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
 
 def voters(statuses: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
     """The nodes that vote in each partition of events, as its leader reports them."""
-    newest = together(statuses)
+    newest = merge_statuses(statuses)
     return {part.partition: part.replicas for part in newest.partitions} if newest else {}
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.control.status import ClusterStatus, MoveStatus
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members.progress import Progress, listening
 from allsource.cli.numbers import describe_partitions, duration, size
 from allsource.cli.output import to_type
@@ -15,6 +15,7 @@ from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import ChangePlan, difference
+from allsource.cluster.membership.status import MoveView
 from allsource.config.values import written_address
 from allsource.storage.model.printable import pluralize
 
@@ -222,10 +223,10 @@ def move_rows(now: Progress) -> list[list[str]]:
     ]
 
 
-def _missing(move: MoveStatus) -> str:
+def _missing(move: MoveView) -> str:
     cells = [
         f"{node}: {'?' if missing is None else f'{missing:,}'}"
-        for node, missing in move.catching_up.items()
+        for node, missing in move.missing_entries.items()
     ]
     return ", ".join(cells) or "-"
 
@@ -238,7 +239,7 @@ def missing_replicas(now: Progress) -> list[str]:
         if node.state == DOWN and missed:
             since = f"{node.id} has been down for {duration(node.silent_s)}"
             lines.append(f"{since}: a replica is missing for {describe_partitions(missed)}")
-        awaiting = [move.partition for move in now.newest.moves if node.id in move.catching_up]
+        awaiting = [move.partition for move in now.newest.moves if node.id in move.missing_entries]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
             lines.append(
                 f"{describe_partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
@@ -296,7 +297,7 @@ def status_json(now: Progress) -> dict[str, Any]:
                 "partition": move.partition,
                 "now": list(move.voters),
                 "wanted": list(move.wanted),
-                "missing_entries": dict(move.catching_up),
+                "missing_entries": move.missing_entries,
             }
             for move in now.newest.moves
         ],

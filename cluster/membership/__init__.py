@@ -14,4 +14,5 @@ liveness       the failure detector
 registry       `NodeRegistry`: one process's view of the cluster, and the leaders that peers report
 router         `RequestRouter`: where a request goes
 clocks         the cluster's median wall clock, for event timestamps only
+status         the structs of `GET /v1/cluster`, which the node and the command line share
 """

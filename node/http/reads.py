@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from aiohttp import web
 
+from allsource.cluster.membership import status
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import (
     ClusterView,
@@ -302,7 +303,7 @@ class Reads(ServiceRoutes):
     @Operation(
         "GET /v1/cluster",
         "describeCluster",
-        {200: Returns("The status. A node that has not joined yet also responds.", shapes.ClusterView)},
+        {200: Returns("The status. A node that has not joined yet also responds.", status.ClusterView)},
         errors=NEEDS_LEADER,
         parameters=TIMEOUTS,
     )

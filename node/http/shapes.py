@@ -10,8 +10,6 @@ from typing import Annotated, Any, NotRequired, TypedDict
 
 from msgspec import Meta
 
-from allsource.node.observe.insecure_callers import InsecureCalls
-
 _Count = Annotated[int, Meta(ge=0)]
 _Number = Annotated[int, Meta(ge=1)]
 _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -192,102 +190,6 @@ class CheckpointList(TypedDict):
 
     node: str
     checkpoints: list[CheckpointFacts]
-
-
-class NodeView(TypedDict):
-    """A member, as the responding node sees it."""
-
-    id: str
-    state: Annotated[str, Meta(extra_json_schema={"enum": ["up", "suspect", "down"]})]
-    silent_s: Annotated[int, Meta(description="Seconds since this node last heard from the member.")]
-    membership: Annotated[str, Meta(extra_json_schema={"enum": ["joining", "member", "leaving"]})]
-    zone: str
-    yields: Annotated[bool, Meta(description="The member is handing its leaderships to other nodes.")]
-    damaged: Annotated[
-        list[int], Meta(description=("The partitions whose replica on the member is corrupt."))
-    ]
-    incarnation: Annotated[int, Meta(description="How many times the member has started.")]
-    compiled: Annotated[
-        bool | None, Meta(description="Whether the member runs compiled code. Null if it has not said so.")
-    ]
-    log_format: Annotated[
-        int | None,
-        Meta(description="The newest log format that the member reads. Deletion needs 3. Null if unknown."),
-    ]
-    address: str
-    http_address: str
-
-
-class PartitionView(TypedDict):
-    """A partition, as the responding node sees it."""
-
-    partition: _Partition
-    owner: str | None
-    term: _Count
-    replicas: Annotated[list[str], Meta(description="The nodes that currently have a voting replica.")]
-    wanted: Annotated[list[str], Meta(description="The target replicas, with the preferred leader first.")]
-    commit_index: Annotated[int, Meta(description="The commit index of this node's replica.")]
-    last_position: Annotated[int, Meta(description="The last position in this node's replica.")]
-    damaged: Annotated[str | None, Meta(description="The corruption found in this node's replica.")]
-
-
-class CatchingUp(TypedDict):
-    """A new replica that is still catching up."""
-
-    node: str
-    missing_entries: Annotated[int | None, Meta(description="Null if the node has not reported it.")]
-
-
-class MoveView(TypedDict):
-    """A partition whose replicas have not yet moved to their target nodes."""
-
-    partition: _Partition
-    voters: list[str]
-    wanted: list[str]
-    catching_up: list[CatchingUp]
-
-
-class RetentionHold(TypedDict):
-    """A consumer group that keeps expired events of a retention policy from being deleted."""
-
-    group: str
-    prefix: str
-    events: _Count
-    by_parked: Annotated[_Count, Meta(description="How many of them are parked or follow a parked event.")]
-
-
-class ClusterView(TypedDict):
-    """Nodes, partitions and durability, as the responding node sees them."""
-
-    node: str
-    pid: int
-    version: Annotated[str, Meta(description="The version of allsource that this node runs.")]
-    cluster: str
-    cluster_id: str
-    founding_id: str
-    storage: str
-    durability: str
-    durability_means: str
-    open_to_others: str
-    tls_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "allow", "prefer", "require"]})]
-    auth_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "optional", "required"]})]
-    transition: Annotated[str, Meta(description="A warning while this node is in a transitional mode.")]
-    insecure_calls: Annotated[
-        list[InsecureCalls] | None, Meta(description="Null for a user without the role `ops` or `admin`.")
-    ]
-    clock_warnings: list[str]
-    retention_holds: list[RetentionHold]
-    suspended_policies: Annotated[
-        list[dict[str, Any]] | None,
-        Meta(description="The retention policies, while a restore has suspended them."),
-    ]
-    replication_factor: int
-    map_version: int
-    has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")]
-    stored_bytes: _Count
-    nodes: list[NodeView]
-    partitions: list[PartitionView]
-    moves: list[MoveView]
 
 
 class Index(TypedDict):

@@ -9,23 +9,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Literal, TypedDict, get_args
+from typing import Literal, get_args
+
+from allsource.cluster.membership.status import InsecureCalls
 
 Kind = Literal["plain_peer", "plain_native", "plain_http", "anonymous_http"]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 SOURCES_MAX = 5
 """The most addresses that are reported for one kind."""
-
-
-class InsecureCalls(TypedDict):
-    """The calls of one kind that a stricter mode would reject."""
-
-    kind: Kind
-    open: int
-    total: int
-    quiet_s: int | None
-    sources: list[str]
 
 
 class _Tally:

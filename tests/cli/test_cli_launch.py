@@ -14,9 +14,10 @@ from pathlib import Path
 
 import pytest
 from aiohttp import web
+from msgspec import structs
 
 from allsource.cli.control.processes import NodeProcess, until
-from allsource.cli.control.status import ClusterStatus, NodeStatus
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.launch import supervisor as supervising
 from allsource.cli.launch.lines import (
     JsonDisplay,
@@ -32,6 +33,7 @@ from allsource.cli.launch.table import Sampler
 from allsource.cli.launch.watch import Unlaunched, watch
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cli.web import PLAIN
+from allsource.cluster.membership.status import NodeView
 from allsource.config.load import load_settings
 from allsource.config.schema import AuthSettings, StorageSettings
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_SYNC_FAILED
@@ -261,16 +263,27 @@ async def test_a_member_that_the_file_does_not_list_is_polled_until_it_leaves() 
     one = child("pass")
     await Supervisor([one], RecordingDisplay(), restart=False).run()
     async with answering("n4", 44, []) as url:
+        up = {"state": "up", "yields": False, "damaged": (), "incarnation": 1, "address": "a"}
         members = (
-            NodeStatus(one.id, "up", False, (), 1, "a", "h"),
-            NodeStatus("n4", "up", False, (), 1, "a", url.removeprefix("http://")),
+            NodeView(id=one.id, **up, http_address="h"),
+            NodeView(id="n4", **up, http_address=url.removeprefix("http://")),
         )
-        one.status = ClusterStatus(one.id, 1, "c", "memory", "memory", "", members, (), map_version=2)
+        one.status = ClusterStatus(
+            node=one.id,
+            pid=1,
+            cluster="c",
+            storage="memory",
+            durability="memory",
+            durability_means="",
+            nodes=members,
+            partitions=(),
+            map_version=2,
+        )
         others = Unlaunched([one], PLAIN)
         watching = asyncio.create_task(others.watch())
         await until(lambda: any(sample.is_ready for sample in others.samples), TIMEOUT_S, "n4 to be seen")
         assert [(node.id, node.pid) for node in Sampler([one], others).overview().nodes[1:]] == [("n4", 44)]
-        one.status = replace(one.status, nodes=members[:1], map_version=3)
+        one.status = structs.replace(one.status, nodes=members[:1], map_version=3)
         await until(lambda: not others.samples, TIMEOUT_S, "n4 to leave")
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)

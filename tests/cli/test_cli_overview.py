@@ -9,19 +9,15 @@ from types import MappingProxyType
 from typing import Any
 
 import pytest
+from msgspec import structs
 from rich.console import Console
 
-from allsource.cli.control.status import (
-    ClusterStatus,
-    MoveStatus,
-    NodeStatus,
-    PartitionStatus,
-    together,
-)
+from allsource.cli.control.status import ClusterStatus, merge_statuses
 from allsource.cli.launch.layout import WARNING_S, brief, lines
 from allsource.cli.launch.overview import ChildState, NodeSample, Overview, Rates
 from allsource.cli.launch.table import draw
 from allsource.cli.numbers import duration, size
+from allsource.cluster.membership.status import CatchingUp, MoveView, NodeView, PartitionView
 
 GIB = 1 << 30
 
@@ -39,21 +35,38 @@ def status(
 ) -> ClusterStatus:
     """The cluster as a node sees it; each partition is on the first three nodes after its number."""
     nodes = tuple(
-        NodeStatus(id_, (states or {}).get(id_, "up"), False, damaged.get(id_, ()), 1, "a", "h")
+        NodeView(
+            id=id_,
+            state=(states or {}).get(id_, "up"),
+            yields=False,
+            damaged=damaged.get(id_, ()),
+            incarnation=1,
+            address="a",
+            http_address="h",
+        )
         for id_ in ids
     )
     partitions = tuple(
-        PartitionStatus(
-            number,
-            owner,
-            term,
-            tuple(ids[(number + k) % len(ids)] for k in range(min(3, len(ids)))),
-            commit,
-            position,
+        PartitionView(
+            partition=number,
+            owner=owner,
+            term=term,
+            replicas=tuple(ids[(number + k) % len(ids)] for k in range(min(3, len(ids)))),
+            commit_index=commit,
+            last_position=position,
         )
         for number, owner in enumerate(owners)
     )
-    return ClusterStatus(of, 1, "c", "rocksdb", "fsync", "on disks", nodes, partitions)
+    return ClusterStatus(
+        node=of,
+        pid=1,
+        cluster="c",
+        storage="rocksdb",
+        durability="fsync",
+        durability_means="on disks",
+        nodes=nodes,
+        partitions=partitions,
+    )
 
 
 def seen(number: int, **changed: Any) -> NodeSample:
@@ -298,9 +311,10 @@ def test_times_and_sizes_are_short() -> None:
 
 def test_moves_and_joining_nodes_are_shown() -> None:
     old = status("n1", ["n1"] * 32)
-    joining = (*old.nodes[:2], replace(old.nodes[2], membership="joining"))
-    moves = (MoveStatus(3, ("n1", "n2"), ("n1", "n3"), {"n3": 1234}),)
-    newest = replace(old, nodes=joining, moves=moves, map_version=1)
+    joining = (*old.nodes[:2], structs.replace(old.nodes[2], membership="joining"))
+    behind = (CatchingUp(node="n3", missing_entries=1234),)
+    moves = (MoveView(partition=3, voters=("n1", "n2"), wanted=("n1", "n3"), catching_up=behind),)
+    newest = structs.replace(old, nodes=joining, moves=moves, map_version=1)
     overview = Overview([seen(1, status=newest), seen(2), seen(3), seen(4)])
     assert "ready, joining" in row(overview, "n3")
     assert "ready, asks to join" in row(overview, "n4")
@@ -310,7 +324,9 @@ def test_moves_and_joining_nodes_are_shown() -> None:
 def test_replicas_are_taken_from_each_leader() -> None:
     """A node without a replica knows only the intended placement."""
     stranger, owner = status("n3", ["n1"], term=2), status("n1", ["n1"])
-    owner = replace(owner, partitions=(replace(owner.partitions[0], replicas=("n1", "n2")),))
-    found = together([stranger, owner])
+    owner = structs.replace(
+        owner, partitions=(structs.replace(owner.partitions[0], replicas=("n1", "n2")),)
+    )
+    found = merge_statuses([stranger, owner])
     assert found is not None
     assert (found.node, found.partitions[0].replicas) == ("n3", ("n1", "n2"))

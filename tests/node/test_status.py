@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,7 @@ async def test_a_pending_replica_is_shown() -> None:
         moves = view.describe()["moves"]
         assert moves
         assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
-        assert all(move["catching_up"] == [{"node": "n4", "missing_entries": None}] for move in moves)
+        assert all(move["catching_up"] == ({"node": "n4", "missing_entries": None},) for move in moves)
         assert sampled(view, "map_version") == 1
         assert sampled(view, "moves") == len(moves)
         assert [sampled(view, "members", state) for state in ("joining", "member", "leaving")] == [1, 3, 0]
@@ -62,6 +63,29 @@ async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
         view.met("n2", 2, None)  # it was rolled back to 103af6a
         view.met("n3", 1, False)
         assert shown() == [own, "unknown", "python"]
+
+
+async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
+    async with Cluster(1) as cluster:
+        status = json.loads(json.dumps(cluster.views["n1"].describe()))
+    since_0_2 = {"version", "founding_id", "tls_mode", "auth_mode", "transition", "insecure_calls"}
+    since_0_2 |= {
+        "clock_warnings",
+        "retention_holds",
+        "suspended_policies",
+        "has_deletions",
+        "stored_bytes",
+    }
+    older = {key: value for key, value in status.items() if key not in since_0_2}
+    older["nodes"] = [
+        {key: node[key] for key in node.keys() - {"compiled", "log_format"}} for node in status["nodes"]
+    ]
+    assert (ClusterStatus.read(older).version, ClusterStatus.read(older).nodes[0].compiled) == ("", None)
+    assert ClusterStatus.read(older).partitions == ClusterStatus.read(status).partitions
+    of_0_3 = {**status, "retention_holds": [{"group": "billing", "prefix": "order-", "events": 2}]}
+    assert ClusterStatus.read(of_0_3).retention_holds[0].by_parked == 0
+    status["insecure_calls"][0]["kind"] = "another kind"
+    assert ClusterStatus.read({**status, "another_field": 1}) == ClusterStatus.read(status)
 
 
 async def test_storage_size_is_measured_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,10 +18,10 @@ import yaml
 
 from allsource.cli.control.cluster import ClusterFault
 from allsource.cli.control.processes import NodeProcess, node_command
-from allsource.cli.control.status import NodeStatus
 from allsource.cli.drill.readback import DirectReader
 from allsource.cli.members.api import ClusterApi
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.status import NodeView
 from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_STORAGE
 from allsource.storage.model.errors import AllsourceError
 from tests.network.cluster import LanCluster
@@ -36,7 +36,7 @@ CHECKPOINT_TIMEOUT_S = 30
 CUTS = ("isolate", "mute", "deaf", "bridge", "one link one way", "flapping")
 
 
-def _is_in_order(node: NodeStatus) -> bool:
+def _is_in_order(node: NodeView) -> bool:
     return node.membership == MemberState.MEMBER and node.state == "up" and not node.damaged
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from allsource.cluster.membership.status import Status
 from allsource.config.admin_key import SIGNATURE_HEADER
 from allsource.config.schema import Limits
 from allsource.config.version import VERSION
@@ -150,6 +151,11 @@ def _types(operation: Operation) -> Iterator[Any]:
 
 def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[str, Any]:
     """Add this node's limits to the schemas, and the constraints that types cannot express."""
+    for part in Status.__subclasses__():  # their defaults are for reading; this node sends every field
+        schema = schemas[part.__name__]
+        schema["required"] = sorted(schema["properties"])
+        for field in schema["properties"].values():
+            field.pop("default", None)
     schemas[CLOUD_EVENT["title"]] = CLOUD_EVENT
     schemas["InMsgpack"] = {"description": "The same map as in JSON. Data and metadata of events are bin."}
     for shape in (json_bodies.AppendToStream, json_bodies.StreamAppend):

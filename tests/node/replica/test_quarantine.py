@@ -105,11 +105,11 @@ async def test_the_quarantine_is_reported_everywhere() -> None:
         assert view.describe()["partitions"][P]["damaged"] == "log record fails its CRC"
         assert cluster.metrics[leader_id].counter("errors") == 1
 
-        def told(node: str) -> list[list[int]]:
+        def told(node: str) -> list[tuple[int, ...]]:
             return [one["damaged"] for one in cluster.views[node].describe()["nodes"] if one["damaged"]]
 
         for node in others:
-            await until(lambda: told(node) == [[P]], "the others to hear of it")  # noqa: B023
+            await until(lambda: told(node) == [(P,)], "the others to hear of it")  # noqa: B023
             assert cluster.views[node].describe()["partitions"][P]["damaged"] is None
 
 

@@ -166,7 +166,7 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         await settles_at(5)
         members = cluster.members.values()
         await until(lambda: all(one.retention.holds == [Hold("billing", "m", 5)] for one in members))
-        assert cluster.views["n1"].describe()["retention_holds"] == [
+        assert list(cluster.views["n1"].describe()["retention_holds"]) == [
             {"group": "billing", "prefix": "m", "events": 5, "by_parked": 0}
         ]
         await move(start + 3, 2, "other")

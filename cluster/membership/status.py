@@ -1,0 +1,144 @@
+"""One node's view of the cluster: the response of `GET /v1/cluster`.
+
+The node builds these structs, the command line parses the response into them, and the OpenAPI document
+describes them. Their class names are public, because they name the document's schemas.
+
+A node sends every field. A field has a default only so that the status of an older node can be read.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, TypedDict
+
+from msgspec import Meta, Struct
+
+_Count = Annotated[int, Meta(ge=0)]
+_Partition = Annotated[int, Meta(ge=0, description="The partition's number.")]
+
+
+class Status(Struct, frozen=True):
+    """A part of the status. Parsing ignores unknown fields, which a newer node may send."""
+
+
+class InsecureCalls(TypedDict):
+    """The calls of one kind that a stricter mode would reject."""
+
+    kind: Annotated[
+        str,
+        Meta(extra_json_schema={"enum": ["anonymous_http", "plain_http", "plain_native", "plain_peer"]}),
+    ]
+    open: int
+    total: int
+    quiet_s: int | None
+    sources: list[str]
+
+
+class NodeView(Status, frozen=True, kw_only=True):
+    """A member, as the responding node sees it."""
+
+    id: str
+    state: Annotated[str, Meta(extra_json_schema={"enum": ["up", "suspect", "down"]})]
+    silent_s: Annotated[int, Meta(description="Seconds since this node last heard from the member.")] = 0
+    membership: Annotated[str, Meta(extra_json_schema={"enum": ["joining", "member", "leaving"]})] = (
+        "member"
+    )
+    zone: str = ""
+    yields: Annotated[bool, Meta(description="The member is handing its leaderships to other nodes.")]
+    damaged: Annotated[
+        tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")
+    ]
+    incarnation: Annotated[int, Meta(description="How many times the member has started.")]
+    compiled: Annotated[
+        bool | None, Meta(description="Whether the member runs compiled code. Null if it has not said so.")
+    ] = None
+    log_format: Annotated[
+        int | None,
+        Meta(description="The newest log format that the member reads. Deletion needs 3. Null if unknown."),
+    ] = None
+    address: str
+    http_address: str
+
+
+class PartitionView(Status, frozen=True, kw_only=True):
+    """A partition, as the responding node sees it."""
+
+    partition: _Partition
+    owner: str | None
+    term: _Count
+    replicas: Annotated[
+        tuple[str, ...], Meta(description="The nodes that currently have a voting replica.")
+    ]
+    wanted: Annotated[
+        tuple[str, ...], Meta(description="The target replicas, with the preferred leader first.")
+    ] = ()
+    commit_index: Annotated[int, Meta(description="The commit index of this node's replica.")]
+    last_position: Annotated[int, Meta(description="The last position in this node's replica.")]
+    damaged: Annotated[str | None, Meta(description="The corruption found in this node's replica.")] = None
+
+
+class CatchingUp(Status, frozen=True, kw_only=True):
+    """A new replica that is still catching up."""
+
+    node: str
+    missing_entries: Annotated[int | None, Meta(description="Null if the node has not reported it.")]
+
+
+class MoveView(Status, frozen=True, kw_only=True):
+    """A partition whose replicas have not yet moved to their target nodes."""
+
+    partition: _Partition
+    voters: tuple[str, ...]
+    wanted: tuple[str, ...]
+    catching_up: tuple[CatchingUp, ...]
+
+    @property
+    def missing_entries(self) -> dict[str, int | None]:
+        """By node, how many entries its new replica lacks; None if it has not responded."""
+        return {replica.node: replica.missing_entries for replica in self.catching_up}
+
+
+class RetentionHold(Status, frozen=True, kw_only=True):
+    """A consumer group that keeps expired events of a retention policy from being deleted."""
+
+    group: str
+    prefix: str
+    events: _Count
+    by_parked: Annotated[
+        _Count, Meta(description="How many of them are parked or follow a parked event.")
+    ] = 0
+
+
+class ClusterView(Status, frozen=True, kw_only=True):
+    """Nodes, partitions and durability, as the responding node sees them."""
+
+    node: str
+    pid: int
+    version: Annotated[str, Meta(description="The version of allsource that this node runs.")] = ""
+    cluster: str
+    cluster_id: str = ""
+    founding_id: str = ""
+    storage: str
+    durability: str
+    durability_means: str
+    open_to_others: str = ""
+    tls_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "allow", "prefer", "require"]})] = ""
+    auth_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "optional", "required"]})] = ""
+    transition: Annotated[str, Meta(description="A warning while this node is in a transitional mode.")] = (
+        ""
+    )
+    insecure_calls: Annotated[
+        list[InsecureCalls] | None, Meta(description="Null for a user without the role `ops` or `admin`.")
+    ] = None
+    clock_warnings: tuple[str, ...] = ()
+    retention_holds: tuple[RetentionHold, ...] = ()
+    suspended_policies: Annotated[
+        list[dict[str, Any]] | None,
+        Meta(description="The retention policies, while a restore has suspended them."),
+    ] = None
+    replication_factor: int = 0
+    map_version: int = 0
+    has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")] = False
+    stored_bytes: _Count = 0
+    nodes: tuple[NodeView, ...]
+    partitions: tuple[PartitionView, ...]
+    moves: tuple[MoveView, ...] = ()
