@@ -103,14 +103,14 @@ def _sizes(limits: Limits) -> Iterator[Contradiction]:
         )
     for what in ("append", "read"):
         bytes_max, events_max = f"{what}_bytes_max", f"{what}_events_max"
-        least = _frame_bytes_min(limits, what)
-        if limits.frame_bytes_max < least:
+        needed = _frame_bytes_min(limits, what)
+        if limits.frame_bytes_max < needed:
             yield Contradiction(
                 ("limits.frame_bytes_max", f"limits.{bytes_max}", f"limits.{events_max}"),
                 f"found {written_size(limits.frame_bytes_max)}; allowed: at least {bytes_max} + "
                 f"{EVENT_OVERHEAD_BYTES} x {events_max} + {written_size(ENTRY_HEADROOM_BYTES)} "
-                f"({written_size(least)})",
-                "frame_bytes_max" if limits.frame_bytes_max >= least - ENTRY_HEADROOM_BYTES else "",
+                f"({written_size(needed)})",
+                "frame_bytes_max" if limits.frame_bytes_max >= needed - ENTRY_HEADROOM_BYTES else "",
             )
 
 

@@ -101,12 +101,12 @@ class _Verbatim:
 class Size:
     """A number of bytes: `16MiB`, `64KB`, `1.5GiB`, or a plain number of bytes."""
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
     @property
     def allowed(self) -> str:
-        return f"a size such as 512B, 64KB or 16MiB, from {self.show(self.least)} to {self.show(self.most)}"
+        return f"a size such as 512B, 64KB or 16MiB, {_range_of(self)}"
 
     def parse(self, text: str) -> int:
         return _within(self, _amount(text, _SIZES))
@@ -119,12 +119,12 @@ class Size:
 class Duration:
     """A time in whole milliseconds: `100ms`, `1.5s`, `2m`, or a plain number of milliseconds."""
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
     @property
     def allowed(self) -> str:
-        return f"a duration such as 100ms or 2s, from {self.show(self.least)} to {self.show(self.most)}"
+        return f"a duration such as 100ms or 2s, {_range_of(self)}"
 
     def parse(self, text: str) -> int:
         return _within(self, _amount(text, _DURATIONS))
@@ -139,7 +139,7 @@ class Period(Duration):
 
     @property
     def allowed(self) -> str:
-        return f"a duration such as 30s, 12h or 7d, from {self.show(self.least)} to {self.show(self.most)}"
+        return f"a duration such as 30s, 12h or 7d, {_range_of(self)}"
 
     def parse(self, text: str) -> int:
         return _within(self, _amount(text, _PERIODS))
@@ -154,12 +154,12 @@ class Period(Duration):
 class Count:
     """A whole number without a unit."""
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
     @property
     def allowed(self) -> str:
-        return f"a whole number from {self.least} to {self.most}"
+        return f"a whole number from {self.minimum} to {self.maximum}"
 
     def parse(self, text: str) -> int:
         if not _INTEGER.fullmatch(text):
@@ -351,15 +351,15 @@ def file_of(path: str, node_id: str) -> Path:
 class Secret:
     """Text that is never printed. It may be kept elsewhere: `{env: NAME}` or `{file: PATH}`."""
 
-    least: int
-    most: int
+    minimum: int
+    maximum: int
 
     @property
     def allowed(self) -> str:
-        return f"{self.least} to {self.most} characters of UTF-8, or {{env: NAME}}, or {{file: PATH}}"
+        return f"{self.minimum} to {self.maximum} characters of UTF-8, or {{env: NAME}}, or {{file: PATH}}"
 
     def parse(self, text: str) -> str:
-        if not self.least <= len(text) <= self.most:
+        if not self.minimum <= len(text) <= self.maximum:
             raise ValueError("wrong length")
         text.encode()  # raises ValueError: an environment variable may hold any bytes
         return text
@@ -380,7 +380,7 @@ class Dsn(Secret):
     def allowed(self) -> str:
         return (
             "postgresql://user:password@host/database (percent-encode special characters in the "
-            f"password, such as %40) or host=HOST dbname=DATABASE, up to {self.most} characters, "
+            f"password, such as %40) or host=HOST dbname=DATABASE, up to {self.maximum} characters, "
             f"or {{env: NAME}}, or {{file: PATH}}"
         )
 
@@ -443,6 +443,10 @@ def _amount(text: str, units: dict[str, int]) -> int:
 
 
 def _within(kind: Size | Duration | Count, value: int) -> int:
-    if not kind.least <= value <= kind.most:
+    if not kind.minimum <= value <= kind.maximum:
         raise ValueError(str(value))
     return value
+
+
+def _range_of(kind: Size | Duration) -> str:
+    return f"from {kind.show(kind.minimum)} to {kind.show(kind.maximum)}"

@@ -28,13 +28,14 @@ from allsource.node.replica.scavenger import Purged
 from allsource.node.requests.internal import call
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
+    Cut,
     check_checkpoint_limit,
     list_checkpoints,
     place_for,
     read_checkpoint,
     remove_checkpoint,
+    write_cut,
 )
-from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED
 from allsource.storage.files.durable import explained, write_durably
 from allsource.storage.interface import Storage

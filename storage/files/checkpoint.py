@@ -18,15 +18,18 @@ import errno
 import os
 import re
 import shutil
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 from uuid import uuid4
 
+import msgspec
+
 from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED, take_lock
 from allsource.storage.files.disk_full import means_full
-from allsource.storage.files.durable import DIRECTORY_MODE, fsync, fsync_directory
+from allsource.storage.files.durable import DIRECTORY_MODE, explained, fsync, fsync_directory, write_durably
 from allsource.storage.files.format import CheckpointMark, Format, now_rfc3339, read_format
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -331,3 +334,50 @@ def _explained(target: Path) -> Iterator[None]:
             f"{what}: {error.strerror or error}; choose a directory that this user can write to",
             path=str(target),
         ) from error
+
+
+# -- the cut
+#
+# CUT: the file in a checkpoint that records the commit index of every partition at one instant.
+#
+# A cluster's checkpoints are taken one after another, so each holds more than the cut. A restore that ends
+# every log at the cut gets a state that the cluster really had. The file is separate from FORMAT because
+# earlier releases reject unknown fields there, and ignore unknown files.
+
+CUT = "CUT"
+
+
+class Cut(NamedTuple):
+    """A consistent cut of a cluster."""
+
+    name: str
+    """The name that the checkpoint was given. The directory may have been renamed since."""
+    indexes: tuple[int, ...]
+    """The commit index of each partition."""
+
+
+class _StoredCut(msgspec.Struct):
+    name: str
+    indexes: tuple[int, ...]
+    crc32: int
+
+
+def write_cut(checkpoint: Path, cut: Cut) -> None:
+    """Store a cut in a finished checkpoint. Raises `DiskFull` or `StorageFault`."""
+    with explained(checkpoint, "write to"):
+        write_durably(checkpoint / CUT, msgspec.json.encode(_StoredCut(*cut, _checksum(cut))) + b"\n")
+
+
+def read_cut(checkpoint: Path) -> Cut | None:
+    """The cut of a checkpoint; None if the file is missing, incomplete or corrupt."""
+    with explained(checkpoint, "read"):
+        try:
+            stored = msgspec.json.decode((checkpoint / CUT).read_bytes(), type=_StoredCut)
+        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+            return None
+    cut = Cut(stored.name, stored.indexes)
+    return cut if stored.crc32 == _checksum(cut) else None
+
+
+def _checksum(cut: Cut) -> int:
+    return zlib.crc32(msgspec.json.encode(cut))

@@ -7,8 +7,7 @@ Modules
     options     every non-default option, with its reason
     opening     opens the database of a claimed directory, and checks its identity
     database    an open database; crash recovery; translation of RocksDB's errors
-    wal         checks before recovery that the write-ahead log files are complete
-    padding     writes zeros ahead of the write-ahead log, so that a sync writes no metadata
+    wal         checks before recovery that the write-ahead log files are complete, and pads them
     contiguity  checks after recovery that no partition's log has a hole
     pressure    rejects appends well before the disk fills up or RocksDB stalls
     repair      replaces a column family that has a corrupt file, online

@@ -22,7 +22,7 @@ from itertools import count, islice
 from pathlib import Path
 from typing import NamedTuple
 
-from allsource.storage.files.cut import read_cut
+from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, read_format
 from allsource.storage.model.entry import (

@@ -66,11 +66,11 @@ from allsource.storage.rocksdb.metrics import database_metrics
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
-from allsource.storage.rocksdb.padding import Padding
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.purge import Purge
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
+from allsource.storage.rocksdb.wal import Padding
 
 FSYNC = "fsync"
 

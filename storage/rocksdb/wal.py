@@ -1,4 +1,4 @@
-"""Checks that the write-ahead log files of a database are complete, before RocksDB replays them.
+"""The write-ahead log files: checks that they are complete before RocksDB replays them, and pads them.
 
 RocksDB replays whichever log files it finds. If an older one is missing or short, the database has a hole,
 yet it still ends at the sequence number that `SYNCED` expects. A truncated MANIFEST has the same effect: it
@@ -18,6 +18,7 @@ import os
 import re
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -184,3 +185,62 @@ def _records(file: BinaryIO, block: int) -> Iterator[bytes]:
             if fragments and kind in (_FULL, _LAST):
                 yield b"".join(fragments)
                 fragments = []
+
+
+# -- padding
+
+_WRITE_BYTES_MAX = BLOCK_BYTES // 2
+"""After a larger write, the next one is unlikely to fit into the rest of the block."""
+
+
+class Padding:
+    """Fills the newest log file with zeros to the end of its current block, which makes most syncs cheaper.
+    Call it from the writing thread.
+
+    To sync a file that has grown, the file system must also write its size and its new extents. To sync
+    bytes that replace zeros, it writes only those. RocksDB writes at its own offset, so its next records
+    replace the padding. It reads zeros as unused space, and removes them when it closes the file.
+
+    Two properties make this safe:
+
+    * The zeros are written with `O_APPEND`, so they never replace a record, whichever file is current.
+    * They end with the block. Recovery skips from zeros to the next block, so it could skip a record
+      that a power cut lost and replay a later one. A record in the next block still requires the file to
+      grow, as it does without padding.
+    """
+
+    def __init__(self, database: Path) -> None:
+        self._database = database
+        self._log: Path | None = None
+        self._size = 0
+        """The size of `_log` after it was last padded."""
+        self._room = 0
+        """The padding that is left. If negative, how much the file has grown at least."""
+
+    def wrote(self, size: int) -> None:
+        """Note that RocksDB has logged a batch of `size` bytes."""
+        self._room -= FRAGMENT_HEADER_BYTES + size
+        if self._room < 0 and size <= _WRITE_BYTES_MAX:
+            # The log is complete without padding. If the disk has failed, RocksDB reports it.
+            with suppress(OSError):
+                if not self._pad(self._size - self._room):  # RocksDB has started another file
+                    self._log = max(log_files(self._database), default=(0, None))[1]
+                    self._pad(0)
+
+    def _pad(self, size_min: int) -> bool:
+        """Returns False, and changes nothing, if the file is gone or smaller than `size_min`."""
+        if self._log is None:
+            return False
+        try:
+            file = os.open(self._log, os.O_WRONLY | os.O_APPEND)
+        except FileNotFoundError:
+            return False
+        try:
+            size = os.lseek(file, 0, os.SEEK_END)
+            if size < size_min:
+                return False
+            self._room = os.write(file, bytes(-size % BLOCK_BYTES))
+            self._size = size + self._room
+            return True
+        finally:
+            os.close(file)

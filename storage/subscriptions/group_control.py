@@ -136,7 +136,7 @@ class _GroupFields(NamedTuple):
 
 
 class GroupState(_GroupFields):
-    """The current state of a consumer group. As a tuple, it has the three fields of release 0.2."""
+    """The current state of a consumer group. As a tuple, it has neither `failures` nor `filter`."""
 
     failures: tuple[GroupFailure, ...] = ()
     """The failures that the group has not got past, at most one for each partition, newest first."""

@@ -16,7 +16,7 @@ from allsource.cluster.membership.changes import founding_map
 from allsource.config.load import load_settings
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.reconcile.local_replicas import LocalReplicas
-from allsource.storage.files.cut import Cut, write_cut
+from allsource.storage.files.checkpoint import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
 from allsource.storage.model.deletions import state_at, truncation

@@ -13,7 +13,7 @@ from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
 from allsource.node import cut
-from allsource.storage.files.cut import CUT, read_cut
+from allsource.storage.files.checkpoint import CUT, read_cut
 from tests.node.observe.exposition import sampled
 from tests.support.nodes import settings_in
 from tests.support.trading import (

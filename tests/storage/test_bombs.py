@@ -180,7 +180,7 @@ def test_chunks_that_extend_past_the_record_take_no_time() -> None:
 def test_as_many_appends_as_the_settings_allow_events() -> None:
     kind = fields_of(Limits)["append_events_max"].kind
     assert isinstance(kind, Count)
-    assert kind.most == APPENDS_MAX
+    assert kind.maximum == APPENDS_MAX
     one = make_entry(
         partition=1,
         index=1,

@@ -669,7 +669,7 @@ def test_headers_that_overstate_their_size_cost_little() -> None:
 def test_the_event_size_limit_is_the_configurable_maximum() -> None:
     limit = next(one for one in fields(Limits) if one.name == "event_bytes_max")
     (size,) = get_args(get_type_hints(Limits, include_extras=True)[limit.name])[1:]
-    assert size.most < EVENT_RAW_MAX < size.most + 1024
+    assert size.maximum < EVENT_RAW_MAX < size.maximum + 1024
 
 
 # -- memory

@@ -162,7 +162,7 @@ def test_a_large_event_has_a_chunk_of_its_own() -> None:
 def test_the_largest_allowed_event_fits_into_its_chunk() -> None:
     size = fields_of(Limits)["event_bytes_max"].kind
     assert isinstance(size, Size)
-    assert size.most + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX == EVENT_RAW_MAX
+    assert size.maximum + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX == EVENT_RAW_MAX
     event = NewEvent("t" * EVENT_TYPE_BYTES_MAX, b"d" * 70_000, b"m" * 70_000, BINARY)
     for chunks in (pack_events([event]), pack_events([event], compress=False)):
         assert check(chunks, event_bytes_max=140_000).count == 1

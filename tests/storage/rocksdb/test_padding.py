@@ -14,7 +14,6 @@ import pytest
 
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.rocksdb import padding
 from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.storage.rocksdb.wal import BLOCK_BYTES, log_files
 from tests.releases.builds import FORMAT_2, build_of
@@ -88,7 +87,7 @@ def test_a_write_succeeds_if_padding_fails(tmp_path: Path, monkeypatch: pytest.M
     log = LogModel(0)
     with closing(open_rocks(tmp_path)) as storage:
         with monkeypatch.context() as patch:
-            patch.setattr(padding.os, "open", refuse)
+            patch.setattr(os, "open", refuse)
             append(storage, log)
         assert newest_log(tmp_path).stat().st_size < BLOCK_BYTES
         append(storage, log)
