@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from allsource.config.values import (
@@ -143,6 +143,7 @@ def test_formatting_and_parsing_round_trip(value: int) -> None:
 
 
 @given(st.text(max_size=40))
+@example("dbname=shop")
 def test_any_text_is_a_value_or_a_value_error(text: str) -> None:
     kinds: tuple[Kind, ...]
     kinds = (
@@ -162,7 +163,10 @@ def test_any_text_is_a_value_or_a_value_error(text: str) -> None:
             value = kind.parse(text)
         except ValueError:
             continue
-        assert kind.parse(kind.show(value)) == value or isinstance(kind, Secret)
+        if isinstance(kind, Secret):
+            assert kind.show(value) == "***"
+        else:
+            assert kind.parse(kind.show(value)) == value
 
 
 def test_values_are_shown_in_their_largest_whole_unit() -> None:
