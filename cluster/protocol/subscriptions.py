@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_in
@@ -16,15 +18,44 @@ from allsource.storage.model.subscriptions import Selection, Span, Track
 _T = TypeVar("_T")
 
 
-async def lineage_from(look: Callable[[int], Awaitable[object]], known: Lineage) -> Lineage:
-    """`Feed.lineage` of a cluster. `look` makes a linearizable read that names the given history."""
-    try:
-        await look(current_history(known))
-    except HistoryChanged as changed:
-        return lineage_in(changed.details)
-    except NotFound:
-        pass
-    return known
+class ClusterFeed(ABC):
+    """The part of a `storage.subscriptions.Feed` that finds a place in a cluster's events. The feeds of the
+    client and of the HTTP API differ only in how they send a read."""
+
+    @abstractmethod
+    async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
+        """A linearizable read of one event from this number on, among those that the user may see. With a
+        `history`, it fails unless that is the current one."""
+
+    async def newest(self, track: Track) -> int:
+        """A read past the end returns the newest number."""
+        try:
+            return newest_of(await self._read_event(track, NUMBER_MAX))
+        except NotFound as missing:
+            return deleted_at(missing)
+
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        """A read that names another history than the current one fails with the lineage."""
+        try:
+            await self._read_event(track, NUMBER_MAX, current_history(known))
+        except HistoryChanged as changed:
+            return lineage_in(changed.details)
+        except NotFound:
+            pass
+        return known
+
+    async def time_at(self, track: Track, number: int) -> int:
+        """Deletion records count as events, because the events that they deleted are older."""
+        while True:
+            try:
+                page = await self._read_event(track, number)
+            except NotFound:
+                return NUMBER_MAX
+            if page.slices:
+                return page.slices[0].timestamp_us
+            if not number < page.next_from <= newest_of(page):
+                return NUMBER_MAX
+            number = page.next_from
 
 
 def read_of(

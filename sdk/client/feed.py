@@ -14,26 +14,22 @@ from allsource.client.dispatch import Dispatcher
 from allsource.client.unpacking import events_of
 from allsource.cluster.protocol.requests import PageRead
 from allsource.cluster.protocol.subscriptions import (
+    ClusterFeed,
     Page,
-    deleted_at,
     fetch,
-    lineage_from,
-    newest_of,
     read_of,
     span_of,
     span_of_missing,
 )
-from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.history import Lineage
 from allsource.storage.model.subscriptions import TYPES_MAX, Selection, Span, Track
 
 WAIT_S = 30.0
 """The timeout of each read."""
 
 
-class ClientFeed:
+class ClientFeed(ClusterFeed):
     """A `storage.subscriptions.Feed` over a cluster. `dispatcher` returns the client's dispatcher, and
     raises `Unavailable` if the client is closed. `send` sends a read as the client's own calls do. `prefix`
     limits all reads to the subscribed streams, because the user may not be allowed to read others."""
@@ -70,12 +66,12 @@ class ClientFeed:
         asked = selection._replace(types=()) if has_too_many else selection
         read = read_of(track, first, asked, limit, waits=waits, history=history)
         try:
-            page, events = await fetch(partial(self._ask, track.partition), read)
+            page, events = await fetch(partial(self._poll, track.partition), read)
         except NotFound as missing:
             return span_of_missing(missing, first)
         return span_of(page, events, first, selection)
 
-    async def _ask(self, partition: int, read: PageRead) -> tuple[Page, list[Event]]:
+    async def _poll(self, partition: int, read: PageRead) -> tuple[Page, list[Event]]:
         call = self._dispatcher().watch(read, partition, WAIT_S)
         try:
             page: Page = await call.future
@@ -83,29 +79,8 @@ class ClientFeed:
             call.future.cancel()  # the caller is gone, so do not retry at another node
         return page, events_of(page, call)
 
-    async def newest(self, track: Track) -> int:
-        """A read past the end returns the newest number."""
-        return (await self._look(track, NUMBER_MAX))[0]
-
-    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        return await lineage_from(partial(self._look, track, NUMBER_MAX), known)
-
-    async def time_at(self, track: Track, number: int) -> int:
-        """For a partition: the time of the first event with the prefix at or after this number."""
-        _, events = await self._look(track, number)
-        return events[0].timestamp_us if events else NUMBER_MAX
-
-    async def _look(self, track: Track, number: int, history: int | None = None) -> tuple[int, list[Event]]:
-        """The number of the track's newest event, and the first event from this number on that is not
-        deleted. Deletion records count: the events that they deleted are older."""
+    async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
         selection = Selection(prefix=self._prefix, notices=True)
-        while True:
-            read = read_of(track, number, selection, 1, waits=False, history=history)
-            call = await self._send(read._replace(local=False))
-            try:
-                page: Page = await call.future
-            except NotFound as missing:
-                return deleted_at(missing), []
-            if page.slices or not number < page.next_from <= newest_of(page):
-                return newest_of(page), events_of(page, call)
-            number = page.next_from
+        read = read_of(track, number, selection, 1, waits=False, history=history)
+        page: Page = await (await self._send(read._replace(local=False))).future
+        return page

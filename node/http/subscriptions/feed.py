@@ -14,11 +14,9 @@ from typing import Protocol
 
 from allsource.cluster.protocol.requests import PageRead, Result
 from allsource.cluster.protocol.subscriptions import (
+    ClusterFeed,
     Page,
-    deleted_at,
     fetch,
-    lineage_from,
-    newest_of,
     read_of,
     span_of,
     span_of_missing,
@@ -28,9 +26,7 @@ from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import Source
-from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
-from allsource.storage.model.history import Lineage
 from allsource.storage.model.subscriptions import Selection, Span, Track
 
 WAIT_MS = 30_000
@@ -53,7 +49,7 @@ class Service(Submitter, Protocol):
     def on_drain(self) -> Callable[[Source], None]: ...
 
 
-class ServiceFeed:
+class ServiceFeed(ClusterFeed):
     """A `storage.subscriptions.Feed` over the service.
 
     The feed is the `Source` of its reads, so its long polls end when the client disconnects.
@@ -142,29 +138,6 @@ class ServiceFeed:
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
                     await self._sent.wait()
-
-    async def newest(self, track: Track) -> int:
-        try:
-            return newest_of(await self._read_event(track, NUMBER_MAX))
-        except NotFound as missing:
-            return deleted_at(missing)
-
-    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        return await lineage_from(partial(self._read_event, track, NUMBER_MAX), known)
-
-    async def time_at(self, track: Track, number: int) -> int:
-        """The time of the event at `number`. If the user may not see the partition's other streams, the
-        time of the first event from there on that has the prefix."""
-        while True:
-            try:
-                page = await self._read_event(track, number)
-            except NotFound:
-                return NUMBER_MAX
-            if page.slices:
-                return page.slices[0].timestamp_us
-            if not number < page.next_from <= newest_of(page):
-                return NUMBER_MAX
-            number = page.next_from
 
     async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
         """The event of this number, or the next one that the user may see."""
