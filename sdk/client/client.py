@@ -90,7 +90,6 @@ from allsource.storage.model.retention import (
     policy_chunks,
 )
 from allsource.storage.model.subscriptions import Types, selection_of
-from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
@@ -278,9 +277,7 @@ class Client:
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         packed = queries.packed_parts("parts", parts, compress=self._compress)
-        request = queries.append_of(packed, expected_tag, marks)
-        if timestamp is not None:
-            request = request._replace(timestamp_us=max(0, as_microseconds(timestamp)))
+        request = queries.with_timestamp(queries.append_of(packed, expected_tag, marks), timestamp)
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)

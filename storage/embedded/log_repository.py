@@ -87,6 +87,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
 from allsource.storage.reading.retries import was_deleted_by
@@ -190,11 +191,11 @@ class LogRepository(EventStreamRepository):
             case decided:
                 if (refusal := storage.pressure()) and refusal.applies_to(request):
                     raise refusal.as_error(partition)
-                entry = self._write(partition, decided)
+                entry = self._write(partition, decided, request.timestamp_us)
         await self._wait_until_durable(partition, entry.index)
         return result_of(entry.stored(0), duplicate=False)
 
-    def _write(self, partition: int, append: NewAppend) -> Entry:
+    def _write(self, partition: int, append: NewAppend, timestamp_us: int | None) -> Entry:
         end = self._end(partition)
         term = max(end.last_term, _TERM)
         entry = make_entry(
@@ -203,7 +204,7 @@ class LogRepository(EventStreamRepository):
             term=term,
             kind=EVENTS,
             first_position=end.next_position,
-            timestamp_us=max(self._clock_us(), end.last_timestamp_us),
+            timestamp_us=time_of_append(partition, timestamp_us, end.last_timestamp_us, self._clock_us()),
             appends=[append],
         )
         self._storage.write([PartitionWrite(partition, HardState(term, "", entry.index), None, [entry])])

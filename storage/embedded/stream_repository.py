@@ -303,13 +303,18 @@ class EventStreamRepository(ABC):
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        timestamp: datetime | None = None,
         timeout_s: float | None = None,
     ) -> AppendResult:
-        """Append `(stream, events, expected_version)` to several streams atomically; see `append`."""
+        """Append `(stream, events, expected_version)` to several streams atomically; see `append`.
+
+        `timestamp` replaces the store's time, to import history. It must lie between the partition's newest
+        timestamp and now. A cluster requires the role `admin` for it.
+        """
         if not isinstance(parts, Iterable):
             raise InvalidRequest(f"parts must be a list of StreamAppend, not {shown(parts)}")
         async with self._call(timeout_s, writes=True):
-            return await self._append_parts("parts", list(parts), expected_tag, marks)
+            return await self._append_parts("parts", list(parts), expected_tag, marks, timestamp)
 
     async def _append_parts(
         self,
@@ -317,9 +322,10 @@ class EventStreamRepository(ABC):
         parts: Sequence[Any],
         expected_tag: int | None,
         marks: Iterable[tuple[str, int, int]],
+        timestamp: datetime | None = None,
     ) -> AppendResult:
         packed = queries.packed_parts(argument, parts, compress=self._compresses)
-        request = queries.append_of(packed, expected_tag, marks)
+        request = queries.with_timestamp(queries.append_of(packed, expected_tag, marks), timestamp)
         return await self._append_checked(request, [rows_of(events) for _, events, _ in parts])
 
     async def move_marks(

@@ -61,6 +61,13 @@ def append_of(
     return request
 
 
+def with_timestamp(request: AppendRequest, timestamp: datetime | None) -> AppendRequest:
+    """The append with the time that its events are to have. None leaves that to the store."""
+    return (
+        request if timestamp is None else request._replace(timestamp_us=max(0, as_microseconds(timestamp)))
+    )
+
+
 def marks_alone(partition: int, marks: Iterable[tuple[str, int, int]], partitions: int) -> AppendRequest:
     """An append without events."""
     checked_partition(partition, partitions)

@@ -64,3 +64,21 @@ def rfc3339(timestamp_us: int) -> str:
 @lru_cache(maxsize=64)
 def _second(seconds: int) -> str:
     return as_datetime(seconds * 1_000_000).strftime("%Y-%m-%dT%H:%M:%S")
+
+
+def time_of_append(partition: int, given_us: int | None, newest_us: int, now_us: int) -> int:
+    """The timestamp of an append to a partition whose newest one is `newest_us`: the time that the append
+    gives, or else now. Raises `InvalidRequest` unless a given time lies between the two."""
+    if given_us is None:
+        return max(now_us, newest_us)
+    if given_us < max(newest_us, 1):
+        fault = f"partition {partition} has reached {rfc3339(newest_us)}, and its times never decrease"
+    elif given_us > now_us:
+        fault = "it is in the future"
+    else:
+        return given_us
+    raise InvalidRequest(
+        f"cannot keep the time {rfc3339(given_us)}: {fault}; nothing was written",
+        partition=partition,
+        reason="time_out_of_order",
+    )

@@ -38,6 +38,7 @@ from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETIONS, tag_of
+from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
@@ -112,6 +113,7 @@ class Appending:
         try:
             usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
             usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
+            usual = usual and self.request.timestamp_us is None
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)
@@ -161,7 +163,8 @@ class Appending:
                 raise error
             case NewAppend() as decided:
                 new = StoredAppend(self.partition, 0, position + 1, decided.append.parts)
-                timestamp_us = max(self.clock_us(), timestamp_us)
+                given_us = self.request.timestamp_us
+                timestamp_us = time_of_append(self.partition, given_us, timestamp_us, self.clock_us())
                 if command is not None:
                     await self._delete(connection, command, log, timestamp_us)
                 elif log.records:

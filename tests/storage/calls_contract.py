@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from itertools import product
 from typing import Any
@@ -167,6 +168,16 @@ class CallsContract:
             with pytest.raises(error):
                 await write()
         assert await versions(api.stream(a)) == [1]
+
+    async def test_an_append_can_bring_its_timestamp(self, api: Any, names: Names) -> None:
+        await api.append(names.a, new())
+        [first] = await listed(api.stream(names.a))
+        for wrong in (first.timestamp - timedelta(seconds=1), first.timestamp + timedelta(days=1)):
+            with pytest.raises(InvalidRequest) as caught:
+                await api.append_many([(names.a, new(), 1)], timestamp=wrong)
+            assert caught.value.details["reason"] == "time_out_of_order"
+        await api.append_many([(names.a, new(), 1)], timestamp=first.timestamp)
+        assert [event.timestamp for event in await listed(api.stream(names.a))] == [first.timestamp] * 2
 
     async def test_replacing_policies_detects_a_lost_update(self, api: Any, names: Names) -> None:
         mine, theirs = ([RetentionPolicy(names.prefix, max_count=count)] for count in (1, 2))

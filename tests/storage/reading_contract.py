@@ -108,6 +108,10 @@ class ReadingContract:
             with pytest.raises(InvalidRequest, match="time zone"):
                 await events.load_stream("order-1", as_of=datetime(2026, 1, 1))
 
+    async def test_imported_history_keeps_its_time(self, events: EventStreamRepository) -> None:
+        await events.append_many([("order-1", new(), "any")], timestamp=BEGIN)
+        assert [event.timestamp for event in await events.read_stream("order-1")] == [BEGIN]
+
     async def test_time_never_runs_backward_in_a_partition(self, backend: RepositoryBackend) -> None:
         clock = Clock()
         async with backend.make(clock=clock) as events:

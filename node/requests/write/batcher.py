@@ -48,7 +48,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
-from allsource.storage.model.times import rfc3339
+from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 
 RUN_US = 10_000
@@ -368,9 +368,12 @@ class Batcher:
         newest_us = self._replica.last_timestamp_us(partition)
         if timestamp_us < newest_us and request.parts[0].stream.startswith(DELETIONS):
             timestamp_us = newest_us  # an export lists its deletions after its events
-        elif not max(newest_us, 1) <= timestamp_us <= self._timestamp_us:
-            self._responder.refuse(context, _out_of_order(partition, timestamp_us, newest_us))
-            return
+        else:
+            try:
+                time_of_append(partition, timestamp_us, newest_us, self._timestamp_us)
+            except InvalidRequest as error:
+                self._responder.refuse(context, error)
+                return
         self._join(backlog, new, context)
         self._propose_open(backlog, timestamp_us)
 
@@ -459,17 +462,6 @@ def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:
     request = context.request
     assert isinstance(request, AppendRequest)
     return pressure if pressure.applies_to(request) else None
-
-
-def _out_of_order(partition: int, timestamp_us: int, newest_us: int) -> InvalidRequest:
-    fault = "it is in the future"
-    if timestamp_us < max(newest_us, 1):
-        fault = f"partition {partition} has reached {rfc3339(newest_us)}, and its times never decrease"
-    return InvalidRequest(
-        f"cannot keep the time {rfc3339(timestamp_us)}: {fault}; nothing was written",
-        partition=partition,
-        reason="time_out_of_order",
-    )
 
 
 def _too_late(context: RequestContext, wait_us: int) -> QueueFull:
