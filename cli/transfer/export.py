@@ -325,7 +325,7 @@ class Export:
         """Yield the records of the selected streams that the export lacks, for each partition that has
         any. Raises `HistoryChanged` if the cluster has lost one that the export holds."""
         selection = self._selection
-        for _, partition, _ in selection.tracks(partitions):
+        for _, partition, _ in selection.sources(partitions):
             version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
             try:
                 records, newest = await read_records(client, partition, partitions, version)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from allsource.cli.transfer.selection import EndPositions
 from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
-from allsource.storage.model.subscriptions import Selection, Track
+from allsource.storage.model.subscriptions import EventSource, Selection
 
 _LOOKED_AT = 1000
 """The page size for a stream with a type filter, which the client applies."""
@@ -13,8 +13,8 @@ _LOOKED_AT = 1000
 async def newest_events(client: Client, selection: Selection, now: EndPositions, count: int) -> list[Event]:
     """The last `count` events before `now`, or as many as there are, the newest last."""
     found: list[Event] = []
-    for track, end in now.ends.items():
-        more = await _newest_on(client, selection, track, end, count)
+    for source, end in now.ends.items():
+        more = await _newest_on(client, selection, source, end, count)
         found = sorted([*found, *more], key=_when)[-count:]
     return found
 
@@ -24,30 +24,30 @@ def _when(event: Event) -> tuple[int, int, int]:
 
 
 async def _newest_on(
-    client: Client, selection: Selection, track: Track, end: int, count: int
+    client: Client, selection: Selection, source: EventSource, end: int, count: int
 ) -> list[Event]:
-    """The last wanted events of a track before the number `end`, the newest first."""
+    """The last wanted events of a source before the number `end`, the newest first."""
     found: list[Event] = []
     at = end - 1
     while at > 0 and len(found) < count:
-        page = await _page_before(client, selection, track, at, count - len(found))
+        page = await _page_before(client, selection, source, at, count - len(found))
         found += filter(selection.matches, page.events)
         at = page.next_from
     return found[:count]
 
 
 async def _page_before(
-    client: Client, selection: Selection, track: Track, at: int, count: int
+    client: Client, selection: Selection, source: EventSource, at: int, count: int
 ) -> StreamEvents | TagEvents | PartitionEvents:
-    if track.kind == "stream":
+    if source.kind == "stream":
         limit = count if selection.matches_all else _LOOKED_AT
-        return await client.read_stream(track.name, from_version=at, limit=limit, backward=True)
-    if track.kind == "tag":
+        return await client.read_stream(source.name, from_version=at, limit=limit, backward=True)
+    if source.kind == "tag":
         return await client.read_tag(
-            track.name, from_number=at, limit=count, backward=True, types=selection.types
+            source.name, from_number=at, limit=count, backward=True, types=selection.types
         )
     return await client.read_partition(
-        track.partition,
+        source.partition,
         from_position=at,
         limit=count,
         backward=True,

@@ -11,7 +11,7 @@ import click
 from allsource.client import Client, Subscription
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.history import pairs_of
-from allsource.storage.model.subscriptions import Cursor, Selection, Track, read_cursor_and_lineages
+from allsource.storage.model.subscriptions import Cursor, EventSource, Selection, read_cursor_and_lineages
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start
 
@@ -35,31 +35,31 @@ def subscribed(
 class EndPositions:
     """The end of the selected events at one moment, which tells a finite command when to stop."""
 
-    def __init__(self, tracks: list[Track], cursor: str) -> None:
+    def __init__(self, sources: list[EventSource], cursor: str) -> None:
         self.cursor = cursor
         """A cursor after all events that existed then."""
-        ends, self._lineages = read_cursor_and_lineages(cursor, tracks)
+        ends, self._lineages = read_cursor_and_lineages(cursor, sources)
         self.ends: Cursor = ends
-        """For each track (a partition, stream or tag), the number that the next event would have had."""
-        self._tracks = tracks
+        """For each source (a partition, stream or tag), the number that the next event would have had."""
+        self._sources = sources
 
     @classmethod
     async def of(cls, client: Client, selection: Selection) -> EndPositions:
         """The current end, including every append acknowledged before this call."""
         partitions = len((await client.cluster())["partitions"])
         async with subscribed(client, selection, start="end") as events:
-            return cls(selection.tracks(partitions), events.cursor)
+            return cls(selection.sources(partitions), events.cursor)
 
     def missing(self, cursor: str) -> int:
-        """The distance from the cursor to this end; 0 if the cursor has reached it. A track whose history
+        """The distance from the cursor to this end; 0 if the cursor has reached it. A source whose history
         differs, as after a restore, counts as at least 1."""
-        at, lineages = read_cursor_and_lineages(cursor, self._tracks)
+        at, lineages = read_cursor_and_lineages(cursor, self._sources)
         return sum(
             max(
-                end - at[track],
-                pairs_of(lineages.get(track, ())) != pairs_of(self._lineages.get(track, ())),
+                end - at[source],
+                pairs_of(lineages.get(source, ())) != pairs_of(self._lineages.get(source, ())),
             )
-            for track, end in self.ends.items()
+            for source, end in self.ends.items()
         )
 
 

@@ -1,4 +1,4 @@
-"""Translates between a subscription's tracks and spans and the protocol's reads and pages."""
+"""Translates between a subscription's sources and spans and the protocol's reads and pages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_in
 from allsource.storage.model.pages import Page as Page
 from allsource.storage.model.pages import newest_of as newest_of
-from allsource.storage.model.subscriptions import Selection, Span, Track
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 _T = TypeVar("_T")
 
@@ -23,32 +23,32 @@ class ClusterFeed(ABC):
     client and of the HTTP API differ only in how they send a read."""
 
     @abstractmethod
-    async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
+    async def _read_event(self, source: EventSource, number: int, history: int | None = None) -> Page:
         """A linearizable read of one event from this number on, among those that the user may see. With a
         `history`, it fails unless that is the current one."""
 
-    async def newest(self, track: Track) -> int:
+    async def newest(self, source: EventSource) -> int:
         """A read past the end returns the newest number."""
         try:
-            return newest_of(await self._read_event(track, NUMBER_MAX))
+            return newest_of(await self._read_event(source, NUMBER_MAX))
         except NotFound as missing:
             return deleted_at(missing)
 
-    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+    async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
         """A read that names another history than the current one fails with the lineage."""
         try:
-            await self._read_event(track, NUMBER_MAX, current_history(known))
+            await self._read_event(source, NUMBER_MAX, current_history(known))
         except HistoryChanged as changed:
             return lineage_in(changed.details)
         except NotFound:
             pass
         return known
 
-    async def time_at(self, track: Track, number: int) -> int:
+    async def time_at(self, source: EventSource, number: int) -> int:
         """Deletion records count as events, because the events that they deleted are older."""
         while True:
             try:
-                page = await self._read_event(track, number)
+                page = await self._read_event(source, number)
             except NotFound:
                 return NUMBER_MAX
             if page.slices:
@@ -59,7 +59,7 @@ class ClusterFeed(ABC):
 
 
 def read_of(
-    track: Track,
+    source: EventSource,
     first: int,
     selection: Selection,
     limit: int,
@@ -67,16 +67,16 @@ def read_of(
     waits: bool = True,
     history: int | None = None,
 ) -> PageRead:
-    """A local read of the track from `first` on. With `waits`, it is a long poll. With a `history`, it
+    """A local read of the source from `first` on. With `waits`, it is a long poll. With a `history`, it
     fails unless that is the current one."""
     read: PageRead
-    if track.kind == "stream":
-        read = ReadStream(track.name, first, limit)
-    elif track.kind == "tag":
-        read = ReadTag(track.name, first, limit)
+    if source.kind == "stream":
+        read = ReadStream(source.name, first, limit)
+    elif source.kind == "tag":
+        read = ReadTag(source.name, first, limit)
     else:
         read = ReadPartition(
-            track.partition, first, limit, prefix=selection.prefix, notices=selection.notices
+            source.partition, first, limit, prefix=selection.prefix, notices=selection.notices
         )
     not_types = selection.not_types[:TYPES_MAX]  # `span_of` applies the whole filter
     return read._replace(

@@ -33,7 +33,7 @@ from allsource.storage.model.arguments import is_async, shown
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.subscriptions import Span, Track, Types
+from allsource.storage.model.subscriptions import EventSource, Span, Types
 from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Start, Subscription
 
 _STALL_S_MIN = 3.0
@@ -85,24 +85,24 @@ class BlockingSubscription:
     def __iter__(self) -> Iterator[Event]:
         subscription = self._subscription
         while found := self._next():
-            track, span = found
+            source, span = found
             for event in span.events:
                 if subscription.is_closed:
                     return
-                subscription.passed(track, track.number_of(event) + 1)
+                subscription.passed(source, source.number_of(event) + 1)
                 yield event
-            subscription.passed(track, span.next)
+            subscription.passed(source, span.next)
 
     def batches(self) -> Iterator[Batch]:
         """See `Subscription.batches`."""
         subscription = self._subscription
         while found := self._next():
             # Advance here, not in the loop: Ctrl-C may come between the fetch and the yield.
-            track, span = found
-            subscription.passed(track, span.next)
+            source, span = found
+            subscription.passed(source, span.next)
             yield subscription.batch_of(span)
 
-    def _next(self) -> tuple[Track, Span] | None:
+    def _next(self) -> tuple[EventSource, Span] | None:
         try:
             return self._thread.wait(self._subscription.next_unless_closed())
         except Unavailable:

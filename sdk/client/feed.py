@@ -23,7 +23,7 @@ from allsource.cluster.protocol.subscriptions import (
 )
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import TYPES_MAX, Selection, Span, Track
+from allsource.storage.model.subscriptions import TYPES_MAX, EventSource, Selection, Span
 
 WAIT_S = 30.0
 """The timeout of each read."""
@@ -60,13 +60,20 @@ class ClientFeed(ClusterFeed):
             return True
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
         has_too_many = len(selection.types) > TYPES_MAX  # then the node sends all, and `span_of` filters
         asked = selection._replace(types=()) if has_too_many else selection
-        read = read_of(track, first, asked, limit, waits=waits, history=history)
+        read = read_of(source, first, asked, limit, waits=waits, history=history)
         try:
-            page, events = await fetch(partial(self._poll, track.partition), read)
+            page, events = await fetch(partial(self._poll, source.partition), read)
         except NotFound as missing:
             return span_of_missing(missing, first)
         return span_of(page, events, first, selection)
@@ -79,8 +86,8 @@ class ClientFeed(ClusterFeed):
             call.future.cancel()  # the caller is gone, so do not retry at another node
         return page, events_of(page, call)
 
-    async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
+    async def _read_event(self, source: EventSource, number: int, history: int | None = None) -> Page:
         selection = Selection(prefix=self._prefix, notices=True)
-        read = read_of(track, number, selection, 1, waits=False, history=history)
+        read = read_of(source, number, selection, 1, waits=False, history=history)
         page: Page = await (await self._send(read._replace(local=False))).future
         return page

@@ -103,7 +103,11 @@ class Context:
         last = None if stop is None else ids.last_number(stop)
         found = await self._page(events, after + 1, limit, last, tuple(topics))
         is_follower = after and not inclusive_of_start  # other callers may ask for a page past the end
-        if is_follower and not found and after > await feed_of(events).newest(self.sequences.track(events)):
+        if (
+            is_follower
+            and not found
+            and after > await feed_of(events).newest(self.sequences.source(events))
+        ):
             raise ids.rejection(tracking_id, "does not exist: this is another store, or an older copy")
         return [notification(event, self.sequences.prefix, ids) for event in found]
 

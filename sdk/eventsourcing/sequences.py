@@ -46,7 +46,7 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.repository import EventStreamRepository
 
 HEADS_MAX = 4096
@@ -103,13 +103,13 @@ class Sequences:
         """The partition of the context's tag."""
         return partition_of_tag(self.tag, events.partition_count)
 
-    def track(self, events: EventStreamRepository) -> Track:
+    def source(self, events: EventStreamRepository) -> EventSource:
         """The context's sequence."""
-        return Track("tag", self.partition(events), self.tag)
+        return EventSource("tag", self.partition(events), self.tag)
 
     async def notification_ids(self, events: EventStreamRepository) -> NotificationIds:
         """The ids of the context's sequence, in the store's current history."""
-        lineage = await feed_of(events).lineage(self.track(events), self._ids.lineage)
+        lineage = await feed_of(events).lineage(self.source(events), self._ids.lineage)
         if lineage != self._ids.lineage:
             self._ids = NotificationIds(self.tag, lineage)
         return self._ids

@@ -72,15 +72,15 @@ class Tail:
     async def _next(self, events: EventStreamRepository) -> list[Notification]:
         sequences = self._sequences
         if self._following is None:
-            track = sequences.track(events)
+            source = sequences.source(events)
             self._ids = await self._current_ids(events)
             first = self._ids.tracked_number(self._after) + 1
-            after = write_cursor({track: first}, {track: self._ids.lineage})
+            after = write_cursor({source: first}, {source: self._ids.lineage})
             following = events.subscribe(tag=sequences.tag, types=self._topics, after=after)
             self._following = await following.__aenter__()
-        track, span = await self._following.next_span()
-        self._following.passed(track, span.next)
-        if self._following.history_of(track) != current_history(self._ids.lineage):
+        source, span = await self._following.next_span()
+        self._following.passed(source, span.next)
+        if self._following.history_of(source) != current_history(self._ids.lineage):
             self._ids = await self._current_ids(events)
         found = deliverable(sequences.tag, span.first, span.next - 1, span.events, span.deleted)
         return [notification(event, sequences.prefix, self._ids) for event in reversed(found)]

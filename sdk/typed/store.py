@@ -92,7 +92,7 @@ class TypedSubscription(Generic[V]):
         """Yield batches of events, each with the cursor after it."""
         base = self.base
         while found := await base.next_unless_closed():
-            track, span = found
+            source, span = found
             self._unreported += span.deleted
             values: list[Recorded[V]] = []
             following = span.next
@@ -100,12 +100,12 @@ class TypedSubscription(Generic[V]):
                 try:
                     values.append(self._types.recorded(event))
                 except UnreadableEvent:
-                    following = track.number_of(event)
+                    following = source.number_of(event)
                     if not values:
-                        base.passed(track, following + 1)
+                        base.passed(source, following + 1)
                         raise
                     break  # yield the events before it first
-            base.passed(track, following)
+            base.passed(source, following)
             batch = TypedBatch(values, base.cursor, following == span.next and base.is_caught_up)
             if self._unreported:
                 batch = counted = _BatchWithDeleted(*batch)

@@ -86,7 +86,7 @@ from allsource.storage.model.partition import (
     partition_of_tag,
 )
 from allsource.storage.model.queries import StreamsRead
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
@@ -255,8 +255,8 @@ class LogRepository(EventStreamRepository):
     def _last_index(self, partition: int) -> int:
         return self._end(partition).last_index if partition < self.partition_count else 0
 
-    def _lineage(self, track: Track) -> Lineage:
-        kind, partition, name = track
+    def _lineage(self, source: EventSource) -> Lineage:
+        kind, partition, name = source
         read: PageRead = ReadPartition(partition)
         if kind != "partition":
             read = ReadStream(name) if kind == "stream" else ReadTag(name)
@@ -266,8 +266,8 @@ class LogRepository(EventStreamRepository):
             for fork in forks_in(self._end(partition).configurations)
         )
 
-    async def _newest(self, track: Track) -> int:
-        kind, partition, name = track
+    async def _newest(self, source: EventSource) -> int:
+        kind, partition, name = source
         if kind == "stream":
             partition = self._holder_of(name)
         storage, end = self._storage, self._end(partition)

@@ -83,9 +83,9 @@ from allsource.storage.model.retention import (
     policies_of,
 )
 from allsource.storage.model.streams import EventStream
-from allsource.storage.model.subscriptions import Track, Types, selection_of
+from allsource.storage.model.subscriptions import EventSource, Types, selection_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
-from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Tracks
+from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
 from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Start, Subscription
 
 _PAGE_EVENTS = 100
@@ -710,16 +710,16 @@ class EventStreamRepository(ABC):
 
     def _feed(self, prefix: str) -> Feed:
         """The source of a subscription to streams with this prefix."""
-        tracks = Tracks(
-            lambda: self.partition_count, self._read_track, self._newest, self._lineage, self._may_lag
+        sources = Sources(
+            lambda: self.partition_count, self._read_source, self._newest, self._lineage, self._may_lag
         )
-        return RepositoryFeed(tracks, self._appends, self._poll_every_s)
+        return RepositoryFeed(sources, self._appends, self._poll_every_s)
 
-    async def _read_track(
-        self, track: Track, first: int | None, most: int, backward: bool = False
+    async def _read_source(
+        self, source: EventSource, first: int | None, most: int, backward: bool = False
     ) -> list[Event]:
-        """A track's events from the number `first` on, with its deletion records."""
-        kind, partition, name = track
+        """A source's events from the number `first` on, with its deletion records."""
+        kind, partition, name = source
         if kind == "tag":
             return await self._read(ReadTag(name, first or 0, most, not backward))
         if kind == "partition":
@@ -729,14 +729,14 @@ class EventStreamRepository(ABC):
         except NotFound:
             return []
 
-    async def _newest(self, track: Track) -> int:
-        """The track's newest durable number, even if that event is deleted; 0 if it never had one. Raises
+    async def _newest(self, source: EventSource) -> int:
+        """The source's newest durable number, even if that event is deleted; 0 if it never had one. Raises
         `StreamDeleted` for a stream with a tombstone."""
-        found = await self._read_track(track, None, 1, True)
-        return track.number_of(found[0]) if found else 0
+        found = await self._read_source(source, None, 1, True)
+        return source.number_of(found[0]) if found else 0
 
-    def _lineage(self, track: Track) -> Lineage:
-        """The forks of a track, by its own numbers."""
+    def _lineage(self, source: EventSource) -> Lineage:
+        """The forks of a source, by its own numbers."""
         return ()
 
     def read_all(

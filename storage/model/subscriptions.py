@@ -1,14 +1,14 @@
 """The value types of subscriptions: selections, spans and cursors.
 
 Events have three kinds of gapless numbers: positions in a partition, versions in a stream, and tag numbers.
-Each such sequence is a `Track`. A subscription follows one track, or the tracks of all partitions. It
-requests the events from some number on, and gets a `Span`: the matching events from `first` up to but
+Each such sequence is an `EventSource`. A subscription follows one source, or the sources of all partitions.
+It requests the events from some number on, and gets a `Span`: the matching events from `first` up to but
 excluding `next`. A span also covers filtered-out events, so the cursor advances even if the filter never
-matches. Each span starts where the previous one ended, so a gap is always detected (`Span.check`).
-A span counts the deleted events that it covers.
+matches. Each span starts where the previous one ended, so a gap is always detected (`Span.check`). A span
+counts the deleted events that it covers.
 
-A `Cursor` holds the next number of each track. Subscribers store it as text, which also records the history
-of each track's last event (`history`).
+A `Cursor` holds the next number of each source. Subscribers store it as text, which also records the
+history of each source's last event (`history`).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Types: TypeAlias = Iterable[str] | None
 Kind = Literal["partition", "stream", "tag"]
 
 
-class Track(NamedTuple):
+class EventSource(NamedTuple):
     """A gapless sequence of events. `name` is the stream or tag, and is empty for a partition."""
 
     kind: Kind
@@ -51,7 +51,7 @@ class Track(NamedTuple):
     name: str = ""
 
     def number_of(self, event: Event) -> int:
-        """The event's number on this track."""
+        """The event's number on this source."""
         if self.kind == "partition":
             return event.position
         return event.version if self.kind == "stream" else event.tag_number
@@ -73,28 +73,30 @@ class Selection(NamedTuple):
     not_types: tuple[str, ...] = ()
     notices: bool = False
 
-    def tracks(self, partition_count: int) -> list[Track]:
-        """The tracks that hold the selected events. Raises `InvalidRequest` for an unknown partition."""
+    def sources(self, partition_count: int) -> list[EventSource]:
+        """The sources that hold the selected events. Raises `InvalidRequest` for an unknown partition."""
         if self.stream:
-            return [Track("stream", partition_of(self.stream, partition_count), self.stream)]
+            return [EventSource("stream", partition_of(self.stream, partition_count), self.stream)]
         if self.tag:
-            return [Track("tag", partition_of_tag(self.tag, partition_count), self.tag)]
+            return [EventSource("tag", partition_of_tag(self.tag, partition_count), self.tag)]
         if self.partition >= 0:
-            return [Track("partition", whole_number("partition", self.partition, 0, partition_count - 1))]
-        return [Track("partition", partition) for partition in range(partition_count)]
+            return [
+                EventSource("partition", whole_number("partition", self.partition, 0, partition_count - 1))
+            ]
+        return [EventSource("partition", partition) for partition in range(partition_count)]
 
     @property
     def matches_all(self) -> bool:
-        """Whether a feed supplies every event of its tracks, including deletion records."""
+        """Whether a feed supplies every event of its sources, including deletion records."""
         return not (self.prefix or self.types or self.not_types)
 
     @property
     def hides_records(self) -> bool:
-        """Whether its tracks can hold deletion records that the subscriber did not ask for."""
+        """Whether its sources can hold deletion records that the subscriber did not ask for."""
         return not (self.notices or self.stream or self.tag or self.prefix[:1] == OWN)
 
     def matches(self, event: Event) -> bool:
-        """Whether an event of its tracks is wanted."""
+        """Whether an event of its sources is wanted."""
         if self.notices and is_record(event):
             notice = Notice.of(event)
             return notice is not None and notice.stream.startswith(self.prefix)
@@ -159,7 +161,7 @@ def types_of(name: str, types: Types, most: int | None = TYPES_MAX) -> tuple[str
 
 
 class Span(NamedTuple):
-    """The selected events of a track from `first` up to but excluding `next`.
+    """The selected events of a source from `first` up to but excluding `next`.
 
     `newest` is the number of the newest event that the replica knew. If `next` is greater, it had no more.
     """
@@ -177,27 +179,27 @@ class Span(NamedTuple):
         """Whether no later events existed when it was read."""
         return self.next > self.newest
 
-    def check(self, track: Track, first: int, selection: Selection) -> None:
+    def check(self, source: EventSource, first: int, selection: Selection) -> None:
         """Raise `Corrupt` unless the span starts at `first`, its events are in order, and, if nothing is
         filtered, its events and deleted events account for every number."""
         number = first
         if self.first != first or self.next < first:
-            raise Corrupt(f"{track}: asked from {first} on, and got {self.first} to before {self.next}")
+            raise Corrupt(f"{source}: asked from {first} on, and got {self.first} to before {self.next}")
         for event in self.events:
-            at = track.number_of(event)
+            at = source.number_of(event)
             if at < number:
-                raise Corrupt(f"{track}: event {at} came where {number} was next")
+                raise Corrupt(f"{source}: event {at} came where {number} was next")
             number = at + 1
         if number > self.next:
-            raise Corrupt(f"{track}: a span up to {self.next} ends with event {number - 1}")
+            raise Corrupt(f"{source}: a span up to {self.next} ends with event {number - 1}")
         absent = self.next - first - len(self.events)
         if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
             raise Corrupt(
-                f"{track}: a span from {first} to before {self.next} lacks {pluralize(absent, 'event')},"
+                f"{source}: a span from {first} to before {self.next} lacks {pluralize(absent, 'event')},"
                 f" and reports {self.deleted} as deleted"
             )
 
-    def split_at_deleted(self, track: Track, selection: Selection) -> list[Span]:
+    def split_at_deleted(self, source: EventSource, selection: Selection) -> list[Span]:
         """Consecutive spans that each have either events or deleted events. A filter hides where the
         deleted events are, so all of them are then attributed to the first absent numbers."""
         if not self.deleted:
@@ -207,7 +209,7 @@ class Span(NamedTuple):
         events: list[Event] = []
         left = self.deleted
         for event in (*self.events, None):
-            at = self.next if event is None else track.number_of(event)
+            at = self.next if event is None else source.number_of(event)
             if left and at > number:
                 deleted = at - number if selection.matches_all else left
                 pieces += [Span(first, number, self.newest, events)]
@@ -222,8 +224,8 @@ class Span(NamedTuple):
 
 # -- cursors
 
-Cursor = dict[Track, int]
-"""For each track, the number that comes next."""
+Cursor = dict[EventSource, int]
+"""For each source, the number that comes next."""
 
 # A cursor is `[version, kind, scope, *numbers, *histories]`. The version says which histories follow.
 _NO_HISTORY = 1
@@ -231,53 +233,61 @@ _NO_HISTORY = 1
 _IN_ORIGIN = 1.0
 """None, and all are `ORIGIN`. Earlier releases read it as version 1, so a cluster that they founded gives
 cursors that they can use during a rolling upgrade."""
-_HISTORY_PER_TRACK = 2
+_HISTORY_PER_SOURCE = 2
 _FOUNDING_HISTORY = 3
-"""One for all tracks. It keeps the cursors of a cluster that was never restored short."""
+"""One for all sources. It keeps the cursors of a cluster that was never restored short."""
 _KINDS = ("everything", "partition", "stream", "tag")
 
 
-def write_cursor(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage] | None = None) -> str:
-    """Encode a cursor as text that is safe in URLs and headers. `lineages` covers the tracks with forks.
+def write_cursor(
+    cursor: Mapping[EventSource, int], lineages: Mapping[EventSource, Lineage] | None = None
+) -> str:
+    """Encode a cursor as text that is safe in URLs and headers. `lineages` covers the sources with forks.
     If it is None, the text names no history."""
     version, histories = (_NO_HISTORY, []) if lineages is None else _histories(cursor, lineages)
     packed: bytes = msgpack.packb([version, *_scope(list(cursor)), *cursor.values(), *histories])
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
-def _histories(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage]) -> tuple[float, list[int]]:
+def _histories(
+    cursor: Mapping[EventSource, int], lineages: Mapping[EventSource, Lineage]
+) -> tuple[float, list[int]]:
     """The version of a cursor's text, and the histories that it lists."""
     if not lineages:
         return _IN_ORIGIN, []
     if len(cursor) > 1:
-        distinct = {lineages.get(track, ()) for track, following in cursor.items() if following > 1}
+        distinct = {lineages.get(source, ()) for source, following in cursor.items() if following > 1}
         if len(distinct) == 1 and len(shared := distinct.pop()) == 1 and shared[0].cause == FOUNDED:
             return _FOUNDING_HISTORY, [shared[0].history]
-    histories = [history_at(lineages.get(track, ()), following - 1) for track, following in cursor.items()]
-    return (_HISTORY_PER_TRACK, histories) if any(histories) else (_IN_ORIGIN, [])
+    histories = [
+        history_at(lineages.get(source, ()), following - 1) for source, following in cursor.items()
+    ]
+    return (_HISTORY_PER_SOURCE, histories) if any(histories) else (_IN_ORIGIN, [])
 
 
-def read_cursor(text: str, tracks: Sequence[Track]) -> Cursor:
-    """Decode a cursor for these tracks. Raises `InvalidRequest` for any other text."""
-    return read_cursor_and_lineages(text, tracks)[0]
+def read_cursor(text: str, sources: Sequence[EventSource]) -> Cursor:
+    """Decode a cursor for these sources. Raises `InvalidRequest` for any other text."""
+    return read_cursor_and_lineages(text, sources)[0]
 
 
-def read_cursor_and_lineages(text: str, tracks: Sequence[Track]) -> tuple[Cursor, dict[Track, Lineage]]:
+def read_cursor_and_lineages(
+    text: str, sources: Sequence[EventSource]
+) -> tuple[Cursor, dict[EventSource, Lineage]]:
     """Like `read_cursor`, and also return the part of each lineage that the text holds: its last
     history."""
     version, kind, scope, numbers, histories = _fields(text)
-    if (kind, scope) != _scope(tracks) or len(numbers) != len(tracks):
+    if (kind, scope) != _scope(sources) or len(numbers) != len(sources):
         raise InvalidRequest(
             f"the cursor {shown(text)} belongs to another subscription: a different stream, tag or"
             " partition, or a cluster with a different number of partitions"
         )
     cause = FOUNDED if version == _FOUNDING_HISTORY else ""
-    lineages: dict[Track, Lineage] = {
-        track: (Fork(0, history, cause),)
-        for track, history in zip(tracks, histories, strict=True)
+    lineages: dict[EventSource, Lineage] = {
+        source: (Fork(0, history, cause),)
+        for source, history in zip(sources, histories, strict=True)
         if history
     }
-    return dict(zip(tracks, numbers, strict=True)), lineages
+    return dict(zip(sources, numbers, strict=True)), lineages
 
 
 def names_history(text: str) -> bool:
@@ -287,20 +297,20 @@ def names_history(text: str) -> bool:
 
 
 def _fields(text: str) -> tuple[object, object, object, list[int], list[int]]:
-    """The version, kind and scope of a cursor's text, and the number and history of each track."""
+    """The version, kind and scope of a cursor's text, and the number and history of each source."""
     try:
         raw = base64.b64decode(text.encode("ascii") + b"=" * (-len(text) % 4), b"-_", validate=True)
         version, kind, scope, *numbers = msgpack.unpackb(raw)
     except (ValueError, TypeError, AttributeError, msgpack.UnpackException) as error:
         raise _no_cursor(text) from error
     histories = [ORIGIN] * len(numbers)
-    if version == _HISTORY_PER_TRACK:
+    if version == _HISTORY_PER_SOURCE:
         numbers, histories = numbers[: len(numbers) // 2], numbers[len(numbers) // 2 :]
     elif version == _FOUNDING_HISTORY and numbers:
         *numbers, shared = numbers
         histories = [ORIGIN if following == 1 else shared for following in numbers]
     if (
-        version not in (_NO_HISTORY, _HISTORY_PER_TRACK, _FOUNDING_HISTORY)
+        version not in (_NO_HISTORY, _HISTORY_PER_SOURCE, _FOUNDING_HISTORY)
         or len(histories) != len(numbers)
         or not all(type(one) is int and 1 <= one <= NUMBER_MAX for one in numbers)
         or not all(type(one) is int and 0 <= one <= HISTORY_MAX for one in histories)
@@ -309,11 +319,11 @@ def _fields(text: str) -> tuple[object, object, object, list[int], list[int]]:
     return version, kind, scope, numbers, histories
 
 
-def _scope(tracks: Sequence[Track]) -> tuple[int, int]:
-    """A fingerprint that distinguishes the tracks of different selections."""
-    kind, partition, name = tracks[0]
-    if len(tracks) > 1:
-        return 0, len(tracks)
+def _scope(sources: Sequence[EventSource]) -> tuple[int, int]:
+    """A fingerprint that distinguishes the sources of different selections."""
+    kind, partition, name = sources[0]
+    if len(sources) > 1:
+        return 0, len(sources)
     return _KINDS.index(kind), zlib.crc32(name.encode()) if name else partition
 
 

@@ -51,7 +51,7 @@ from allsource.storage.model.partition import (
     partition_of,
 )
 from allsource.storage.model.queries import StreamsRead
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting
 from allsource.storage.postgres.appending import Appending, LostRace
@@ -231,11 +231,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     # -- reading
 
-    def _lineage(self, track: Track) -> Lineage:
+    def _lineage(self, source: EventSource) -> Lineage:
         return self._founding
 
-    async def _newest(self, track: Track) -> int:
-        kind, partition, name = track
+    async def _newest(self, source: EventSource) -> int:
+        kind, partition, name = source
         if kind == "stream":
             rows = await self._pool.fetch(f"SELECT current_version, state {_STREAM}", name)
             if rows and state_in(rows[0][1]).forever:

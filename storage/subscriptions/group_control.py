@@ -32,7 +32,7 @@ from allsource.storage.model.groups import (
     skip_mark,
     stream_of_group,
 )
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_records import (
     GroupFailure,
     GroupReader,
@@ -67,7 +67,7 @@ class PartitionEnds(Protocol):
     @property
     def partition_count(self) -> int: ...
 
-    async def newest(self, track: Track) -> int: ...
+    async def newest(self, source: EventSource) -> int: ...
 
 
 class Assignment(Protocol):
@@ -207,7 +207,7 @@ class GroupControl:
                 counted = await self._count_lag(partition, position, stored or EVERYTHING)
                 newest = counted.last_position
             except AccessDenied:  # a user who may not read the events
-                counted, newest = None, await self._ends.newest(Track("partition", partition))
+                counted, newest = None, await self._ends.newest(EventSource("partition", partition))
             progress = GroupPartition(partition, holders.get(partition, ""), position, newest)
             progress._counted = counted
             return progress
@@ -249,7 +249,7 @@ class GroupControl:
         """Skip every event up to a position, such as one on which the handler fails. A group that is
         already past it does not move. Parked events stay, unless they are deleted. Raises `InvalidRequest`
         if the partition has no such position yet."""
-        newest = await self._ends.newest(Track("partition", self._checked(partition)))
+        newest = await self._ends.newest(EventSource("partition", self._checked(partition)))
         if whole_number("position", position) > newest:
             raise InvalidRequest(
                 f"partition {partition} ends at position {newest}: later positions cannot be skipped"

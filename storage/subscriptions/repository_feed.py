@@ -2,7 +2,7 @@
 
 Appends by other processes (PostgreSQL) send no notification, so the feed also polls every `poll_every_s`.
 
-A repository's reads skip deleted events. The feed learns a track's newest number before it reads, so every
+A repository's reads skip deleted events. The feed learns a source's newest number before it reads, so every
 number up to that one that the read omits belongs to a deleted event.
 """
 
@@ -17,7 +17,7 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import HistoryChanged, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.subscriptions import Selection, Span, Track
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_S = 30.0
 """The long-poll timeout, after which the feed returns an empty span."""
@@ -41,16 +41,16 @@ class AppendNotifier:
                 await self._next.wait()
 
 
-class Tracks(NamedTuple):
+class Sources(NamedTuple):
     """What the feed needs from a repository."""
 
     partition_count: Callable[[], int]
-    read: Callable[[Track, int, int], Awaitable[list[Event]]]
+    read: Callable[[EventSource, int, int], Awaitable[list[Event]]]
     """Reads from a number on, up to a limit. Deletion records count as events."""
-    newest: Callable[[Track], Awaitable[int]]
+    newest: Callable[[EventSource], Awaitable[int]]
     """The newest number, even if that event is deleted."""
-    lineage: Callable[[Track], Lineage]
-    """The forks of a track, by its own numbers."""
+    lineage: Callable[[EventSource], Lineage]
+    """The forks of a source, by its own numbers."""
     may_lag: bool = False
     """Whether the repository reads a copy that may lack acknowledged appends."""
 
@@ -61,30 +61,37 @@ class RepositoryFeed:
     is_closed = False
     """Always false: a closed repository raises `StorageFault` itself."""
 
-    def __init__(self, tracks: Tracks, appends: AppendNotifier, poll_every_s: float) -> None:
-        self._tracks = tracks
+    def __init__(self, sources: Sources, appends: AppendNotifier, poll_every_s: float) -> None:
+        self._sources = sources
         self._appends = appends
         self._poll_every_s = poll_every_s
 
     @property
     def partition_count(self) -> int:
-        return self._tracks.partition_count()
+        return self._sources.partition_count()
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
         loop = asyncio.get_running_loop()
         end = loop.time() + (WAIT_S if waits else 0.0)
-        while (newest := await self.newest(track)) < first and loop.time() < end:
+        while (newest := await self.newest(source)) < first and loop.time() < end:
             await self._appends.wait(self._poll_every_s)
-        if history != current_history(self._tracks.lineage(track)):
-            raise HistoryChanged(f"{track} continues in another history")
-        if newest + 1 < first and self._tracks.may_lag:
-            raise Unavailable(f"this standby has {track} up to event {newest}, and not yet {first - 1}")
-        if newest < first:  # the subscriber must learn if the track ends before `first`
+        if history != current_history(self._sources.lineage(source)):
+            raise HistoryChanged(f"{source} continues in another history")
+        if newest + 1 < first and self._sources.may_lag:
+            raise Unavailable(f"this standby has {source} up to event {newest}, and not yet {first - 1}")
+        if newest < first:  # the subscriber must learn if the source ends before `first`
             return Span(first, first, newest, [])
-        found = await self._tracks.read(track, first, limit)
-        last = track.number_of(found[-1]) if found else 0
+        found = await self._sources.read(source, first, limit)
+        last = source.number_of(found[-1]) if found else 0
         newest = max(newest, last)
         following = (newest if len(found) < limit else last) + 1
         deleted = following - first - len(found)
@@ -92,12 +99,12 @@ class RepositoryFeed:
             found = [event for event in found if selection.matches(event)]
         return Span(first, following, newest, found, deleted)
 
-    async def newest(self, track: Track) -> int:
-        return await self._tracks.newest(track)
+    async def newest(self, source: EventSource) -> int:
+        return await self._sources.newest(source)
 
-    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        return self._tracks.lineage(track)
+    async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
+        return self._sources.lineage(source)
 
-    async def time_at(self, track: Track, number: int) -> int:
-        found = await self._tracks.read(track, number, 1)
+    async def time_at(self, source: EventSource, number: int) -> int:
+        found = await self._sources.read(source, number, 1)
         return found[0].timestamp_us if found else NUMBER_MAX

@@ -1,18 +1,18 @@
-"""`Subscription`: an endless iterator over the events of one track, or of all partitions merged.
+"""`Subscription`: an endless iterator over the events of one source, or of all partitions merged.
 
-Each track has a task that requests the next span from its `Feed` and retries after errors, so a node
+Each source has a task that requests the next span from its `Feed` and retries after errors, so a node
 failure causes a pause, never a gap. Spans are delivered in arrival order. Events of one partition, and
 therefore of one stream or tag, stay in order; events of different partitions interleave.
 
-Each request names the history that the track follows. When a restore or a forced recovery has started
-another one, the subscription fetches the track's lineage. It continues if everything that it has read still
-exists, and raises `HistoryChanged` if not. It raises the same for a cursor of another store, and for one
-that is past the end of its track.
+Each request names the history that the source follows. When a restore or a forced recovery has started
+another one, the subscription fetches the source's lineage. It continues if everything that it has read
+still exists, and raises `HistoryChanged` if not. It raises the same for a cursor of another store, and for
+one that is past the end of its source.
 
 Deleted events are covered and counted like any others (`Span.deleted`). Feeds supply deletion records as
 events, so that coverage stays exact; the subscription removes them unless its selection asks for notices.
 
-Backpressure: tracks stop fetching while more than `HELD_BYTES_MAX` is buffered. Each may still have one
+Backpressure: sources stop fetching while more than `HELD_BYTES_MAX` is buffered. Each may still have one
 page in flight.
 """
 
@@ -49,9 +49,9 @@ from allsource.storage.model.notices import without_records
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import (
     Cursor,
+    EventSource,
     Selection,
     Span,
-    Track,
     names_history,
     read_cursor_and_lineages,
     write_cursor,
@@ -86,7 +86,14 @@ class Feed(Protocol):
         ...
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
         """Return at most `limit` events from the number `first` on.
 
@@ -95,16 +102,16 @@ class Feed(Protocol):
         """
         ...
 
-    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        """The track's forks, including every one from before this call. May return `known` if that ends in
+    async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
+        """The source's forks, including every one from before this call. May return `known` if that ends in
         the current history."""
         ...
 
-    async def newest(self, track: Track) -> int:
+    async def newest(self, source: EventSource) -> int:
         """The number of the newest event, or 0. It reflects every append acknowledged before this call."""
         ...
 
-    async def time_at(self, track: Track, number: int) -> int:
+    async def time_at(self, source: EventSource, number: int) -> int:
         """When the first event from this number on that is not deleted was appended, in microseconds since
         1970. `NUMBER_MAX` if there is none."""
         ...
@@ -183,23 +190,23 @@ class Subscription:
         """How many deleted events the subscription has passed over."""
         self._partition_count = 0
         self._cursor: Cursor = {}
-        self._lineages: dict[Track, Lineage] = {}
-        """The lineages of the tracks that have forks."""
-        self._unnamed: set[Track] = set()
-        """If the cursor names no history, the tracks for which the feed has not responded yet."""
+        self._lineages: dict[EventSource, Lineage] = {}
+        """The lineages of the sources that have forks."""
+        self._unnamed: set[EventSource] = set()
+        """If the cursor names no history, the sources for which the feed has not responded yet."""
         self.trusts_cursor = False
         """Set it before opening to accept the numbers in `after` in the current history, whichever it
         is."""
         self._tasks: list[asyncio.Task[None]] = []
-        self._ready: deque[tuple[Track, Span]] = deque()
-        self._begun: tuple[Track, Span] | None = None
+        self._ready: deque[tuple[EventSource, Span]] = deque()
+        self._begun: tuple[EventSource, Span] | None = None
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
         self.held_bytes_max = HELD_BYTES_MAX
         """The buffer limit. Lower it if several subscriptions share a memory budget."""
         self._held = 0
-        self._at_end: set[Track] = set()
+        self._at_end: set[EventSource] = set()
         self._failure: Exception | None = None
         self.is_closed = False
         """Whether `close` was called, or the `async with` has ended."""
@@ -209,16 +216,18 @@ class Subscription:
     async def __aenter__(self) -> Self:
         self.is_closed = False
         self._partition_count = self._feed.partition_count
-        tracks = self._selection.tracks(self._partition_count)
+        sources = self._selection.sources(self._partition_count)
         if self._after:
-            self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
-            self._unnamed = set() if names_history(self._after) else set(tracks)
+            self._cursor, self._lineages = read_cursor_and_lineages(self._after, sources)
+            self._unnamed = set() if names_history(self._after) else set(sources)
         else:
             if self._start != "beginning":  # first, so that a concurrent fork is detected
-                found = await asyncio.gather(*[self._feed.lineage(track) for track in tracks])
-                self._lineages = {track: one for track, one in zip(tracks, found, strict=True) if one}
-            firsts = await asyncio.gather(*[first_of(self._feed, track, self._start) for track in tracks])
-            self._cursor = dict(zip(tracks, firsts, strict=True))
+                found = await asyncio.gather(*[self._feed.lineage(source) for source in sources])
+                self._lineages = {source: one for source, one in zip(sources, found, strict=True) if one}
+            firsts = await asyncio.gather(
+                *[first_of(self._feed, source, self._start) for source in sources]
+            )
+            self._cursor = dict(zip(sources, firsts, strict=True))
         self.resume()
         return self
 
@@ -245,7 +254,7 @@ class Subscription:
     def resume(self) -> None:
         """Start fetching after the cursor."""
         if not self.is_closed:
-            self._tasks = [asyncio.create_task(self._pull(track)) for track in self._cursor]
+            self._tasks = [asyncio.create_task(self._pull(source)) for source in self._cursor]
 
     rest, go_on = pause, resume  # the released names
 
@@ -265,19 +274,19 @@ class Subscription:
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
         while found := await self.next_unless_closed():
-            track, span = found
+            source, span = found
             for event in span.events:
                 if self.is_closed:
                     return
-                self.passed(track, track.number_of(event) + 1)
+                self.passed(source, source.number_of(event) + 1)
                 yield event
-            self.passed(track, span.next)
+            self.passed(source, span.next)
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
         while found := await self.next_unless_closed():
-            track, span = found
-            self.passed(track, span.next)
+            source, span = found
+            self.passed(source, span.next)
             yield self.batch_of(span)
 
     def batch_of(self, span: Span) -> Batch:
@@ -289,15 +298,17 @@ class Subscription:
         """Whether no events were known beyond the last delivered one."""
         return not self._ready and len(self._at_end) == len(self._cursor)
 
-    def history_of(self, track: Track) -> int:
-        """The history in which the track continues, as far as the subscription has learned."""
+    # These two were released with the parameter name `track`.
+
+    def history_of(self, track: EventSource) -> int:
+        """The history in which the source continues, as far as the subscription has learned."""
         return current_history(self._lineages.get(track, ()))
 
-    def passed(self, track: Track, following: int) -> None:
+    def passed(self, track: EventSource, following: int) -> None:
         """Record that everything before the number `following` was delivered."""
         self._cursor[track] = following
 
-    async def next_unless_closed(self) -> tuple[Track, Span] | None:
+    async def next_unless_closed(self) -> tuple[EventSource, Span] | None:
         """Like `next_unpassed`, but return None once the subscription is closed."""
         try:
             return None if self.is_closed else await self.next_unpassed()
@@ -306,19 +317,19 @@ class Subscription:
                 return None
             raise
 
-    async def next_unpassed(self) -> tuple[Track, Span]:
+    async def next_unpassed(self) -> tuple[EventSource, Span]:
         """Like `next_span`, but first return the rest of a span that was only partly `passed`."""
         if self._begun is not None:
-            track, span = self._begun
-            first = self._cursor[track]
+            source, span = self._begun
+            first = self._cursor[source]
             if first < span.next:
-                left = [event for event in span.events if track.number_of(event) >= first]
+                left = [event for event in span.events if source.number_of(event) >= first]
                 deleted = span.deleted if first == span.first else 0
-                return track, span._replace(first=first, events=left, deleted=deleted)
+                return source, span._replace(first=first, events=left, deleted=deleted)
         self._begun = await self.next_span()
         return self._begun
 
-    async def next_span(self) -> tuple[Track, Span]:
+    async def next_span(self) -> tuple[EventSource, Span]:
         """Return the next span. The caller delivers its events, and reports them with `passed`."""
         while not self._ready:
             if isinstance(self._failure, HistoryChanged) and "newest" not in self._failure.details:
@@ -333,51 +344,51 @@ class Subscription:
             await self._changed.wait()
             if self.is_closed:  # a span that has arrived meanwhile stays after the cursor
                 raise InvalidRequest("this subscription was closed")
-        track, span = self._ready[0]
+        source, span = self._ready[0]
         if span.deleted and self._raises_on_deleted and span is not self._reported:
             self._reported = span
-            after = write_cursor({**self._cursor, track: span.next}, self._lineages)
-            raise _events_deleted(track, span, after)
+            after = write_cursor({**self._cursor, source: span.next}, self._lineages)
+            raise _events_deleted(source, span, after)
         self._ready.popleft()
         self.deleted += span.deleted
         self._held -= _size_of(span)
         if self._held <= self.held_bytes_max:
             self._has_capacity.set()
-        return track, span
+        return source, span
 
     async def _rewound(self) -> str | None:
         """The cursor without the events that were lost; None if the feed cannot say which those are."""
         cursor = dict(self._cursor)
         try:
-            found = await asyncio.gather(*[self._feed.lineage(track) for track in cursor])
+            found = await asyncio.gather(*[self._feed.lineage(source) for source in cursor])
         except Unavailable:
             return None
         lineages = dict(zip(cursor, found, strict=True))
-        for track, lineage in lineages.items():
-            end = common_end(self._lineages.get(track, ()), cursor[track] - 1, lineage)
+        for source, lineage in lineages.items():
+            end = common_end(self._lineages.get(source, ()), cursor[source] - 1, lineage)
             if end is None:
                 return None
-            cursor[track] = end + 1
+            cursor[source] = end + 1
         return write_cursor(cursor, lineages)
 
     # -- fetching
 
-    async def _pull(self, track: Track) -> None:
-        first, waits = self._cursor[track], False  # no wait at first: `is_caught_up` needs an empty span
+    async def _pull(self, source: EventSource) -> None:
+        first, waits = self._cursor[source], False  # no wait at first: `is_caught_up` needs an empty span
         trusted = self.trusts_cursor
         try:
             while True:
                 await self._has_capacity.wait()
-                span = await self._span(track, first, waits=waits, trusted=trusted)
+                span = await self._span(source, first, waits=waits, trusted=trusted)
                 trusted = False
                 first, waits = span.next, span.reaches_the_end
                 if span.reaches_the_end:
-                    self._at_end.add(track)
+                    self._at_end.add(source)
                 else:
-                    self._at_end.discard(track)
-                for piece in self._deliverable(track, span):
+                    self._at_end.discard(source)
+                for piece in self._deliverable(source, span):
                     self._held += _size_of(piece)
-                    self._ready.append((track, piece))
+                    self._ready.append((source, piece))
                 if self._held > self.held_bytes_max:
                     self._has_capacity.clear()
                 self._changed.set()
@@ -388,23 +399,23 @@ class Subscription:
                 if task is not asyncio.current_task():
                     task.cancel()
 
-    def _deliverable(self, track: Track, span: Span) -> list[Span]:
+    def _deliverable(self, source: EventSource, span: Span) -> list[Span]:
         """A checked span as the subscriber gets it."""
-        pieces = span.split_at_deleted(track, self._selection) if self.separates_deleted else [span]
+        pieces = span.split_at_deleted(source, self._selection) if self.separates_deleted else [span]
         if not self._selection.hides_records:
             return pieces
         count = self._partition_count
-        return [one._replace(events=without_records(one.events, track.partition, count)) for one in pieces]
+        return [one._replace(events=without_records(one.events, source.partition, count)) for one in pieces]
 
-    async def _span(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
+    async def _span(self, source: EventSource, first: int, *, waits: bool, trusted: bool) -> Span:
         """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""
         failures = unreadable = 0
         while True:
             try:
-                span = await self._follow(track, first, waits=waits, trusted=trusted)
-                span.check(track, first, self._selection)
-                if first > span.newest + 1 and first > (newest := await self._feed.newest(track)) + 1:
-                    raise _ahead_of_store(track, first - 1, newest)  # and not only of a lagging replica
+                span = await self._follow(source, first, waits=waits, trusted=trusted)
+                span.check(source, first, self._selection)
+                if first > span.newest + 1 and first > (newest := await self._feed.newest(source)) + 1:
+                    raise _ahead_of_store(source, first - 1, newest)  # and not only of a lagging replica
             except (Unavailable, Corrupt) as error:
                 unreadable += isinstance(error, Corrupt)
                 if self._feed.is_closed or unreadable > _UNREADABLE_MAX:
@@ -416,63 +427,63 @@ class Subscription:
             failures += 1
             await asyncio.sleep(backoff_s(failures, _BACKOFF_S, _BACKOFF_MAX_S, random.random()))
 
-    async def _follow(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
+    async def _follow(self, source: EventSource, first: int, *, waits: bool, trusted: bool) -> Span:
         """One span from the feed, in the current history. Raises `HistoryChanged` if events before `first`
         were lost, unless `first` is `trusted`."""
         while True:
-            history = self.history_of(track)
+            history = self.history_of(source)
             try:
                 span = await self._feed.follow(
-                    track, first, self._selection, self._page, waits=waits, history=history
+                    source, first, self._selection, self._page, waits=waits, history=history
                 )
             except HistoryChanged as changed:
                 # A replica that lags may list fewer forks than the subscription knows.
                 lineage = lineage_in(changed.details) if history == ORIGIN else ()
             else:
-                self._unnamed.discard(track)
+                self._unnamed.discard(source)
                 return span
-            lineage = lineage or await self._feed.lineage(track)
+            lineage = lineage or await self._feed.lineage(source)
             if current_history(lineage) == history:
-                raise Unavailable(f"a replica of {track} has not caught up with a restore or recovery yet")
-            if track in self._unnamed:  # the other tracks most likely have the same founding
+                raise Unavailable(f"a replica of {source} has not caught up with a restore or recovery yet")
+            if source in self._unnamed:  # the other sources most likely have the same founding
                 self._lineages.update(dict.fromkeys(self._unnamed, founding_of(lineage)))
-                self._unnamed.remove(track)
-            end = common_end(self._lineages.get(track, ()), first - 1, lineage)
+                self._unnamed.remove(source)
+            end = common_end(self._lineages.get(source, ()), first - 1, lineage)
             if end != first - 1 and not trusted:
-                raise _history_changed(track, first - 1, end)
-            self._lineages[track] = lineage
+                raise _history_changed(source, first - 1, end)
+            self._lineages[source] = lineage
 
 
-def _history_changed(track: Track, last: int, end: int | None) -> HistoryChanged:
+def _history_changed(source: EventSource, last: int, end: int | None) -> HistoryChanged:
     what = f"event {last}, which the cursor has passed, is of a history that this store does not have"
     if end is not None:
         what = f"events {end + 1} to {last}, which the cursor has passed, were lost"
     return HistoryChanged(
-        f"{track} was restored, recovered or re-created: {what}. Rebuild what you derived from the events "
+        f"{source} was restored, recovered or re-created: {what}. Rebuild what you derived from the events "
         "and subscribe from the beginning; or, to keep it, continue after the `cursor` in this error's "
         "details if there is one",
-        partition=track.partition,
+        partition=source.partition,
     )
 
 
-def _events_deleted(track: Track, span: Span, after: str) -> EventsDeleted:
+def _events_deleted(source: EventSource, span: Span, after: str) -> EventsDeleted:
     return EventsDeleted(
-        f"{track}: {pluralize(span.deleted, 'event was', 'events were')} deleted, from number"
+        f"{source}: {pluralize(span.deleted, 'event was', 'events were')} deleted, from number"
         f" {span.first} on, before this subscriber got there. To continue, subscribe after the `cursor` in"
         ' this error\'s details, or with on_deleted="skip"',
         count=span.deleted,
-        partition=track.partition,
+        partition=source.partition,
         last=span.next - 1,
         cursor=after,
     )
 
 
-def _ahead_of_store(track: Track, last: int, newest: int) -> HistoryChanged:
+def _ahead_of_store(source: EventSource, last: int, newest: int) -> HistoryChanged:
     return HistoryChanged(
-        f"{track} ends at {newest}, but the cursor has passed event {last}: the cursor belongs to another"
+        f"{source} ends at {newest}, but the cursor has passed event {last}: the cursor belongs to another"
         " store, or this store is an older copy. Rebuild what you derived from the events and subscribe"
         " from the beginning",
-        partition=track.partition,
+        partition=source.partition,
         newest=newest,
         cursor=None,
     )
@@ -492,17 +503,17 @@ def check_on_deleted(on_deleted: object) -> None:
         raise InvalidRequest(f'on_deleted must be "skip" or "raise", not {shown(on_deleted)}')
 
 
-async def first_of(feed: Feed, track: Track, start: Start) -> int:
+async def first_of(feed: Feed, source: EventSource, start: Start) -> int:
     """The number of the first event from `start` on, or the next number if there is none yet."""
     if start == "beginning":
         return 1
-    low, high = 1, await feed.newest(track) + 1
+    low, high = 1, await feed.newest(source) + 1
     if not isinstance(start, datetime):
         return high
     time_us = as_microseconds(start)
-    while low < high:  # timestamps never decrease on a track
+    while low < high:  # timestamps never decrease on a source
         middle = (low + high) // 2
-        if await feed.time_at(track, middle) < time_us:
+        if await feed.time_at(source, middle) < time_us:
             low = middle + 1
         else:
             high = middle

@@ -21,7 +21,7 @@ from allsource.client import (
 )
 from allsource.cluster.protocol.requests import DescribeCluster, ReadStream
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.subscriptions import Track, write_cursor
+from allsource.storage.model.subscriptions import EventSource, write_cursor
 from tests.client.fake_node import SECRET, FakeCluster
 from tests.toy_service import ToyService
 from tests.waiting import until
@@ -272,7 +272,7 @@ WRONG = {
         lambda c, v: c.subscribe(after=v), "cursor", [None, 5, "x", "é", "kwEAAQ", "a" * 5000, "\ud800"]
     ),
     "subscribe after of another": Wrong(
-        lambda c, v: c.subscribe(after=write_cursor(v)), "cursor", [{Track("partition", 1): 5}]
+        lambda c, v: c.subscribe(after=write_cursor(v)), "cursor", [{EventSource("partition", 1): 5}]
     ),
     "subscribe start": Wrong(
         lambda c, v: c.subscribe(start=v),

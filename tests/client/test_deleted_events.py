@@ -8,7 +8,7 @@ import pytest
 from allsource import Client, EventsDeleted, InvalidRequest, NewEvent, Notice, StreamDeleted
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import Selection, Span, Track
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.nodes import until_caught_up
@@ -46,21 +46,21 @@ def at(*positions):
 
 @pytest.mark.parametrize("deleted", [0, 1, 3, -1])
 def test_a_span_must_account_for_every_number(deleted):
-    track = Track("partition", 0)
-    Span(1, 6, 5, at(1, 3, 4), 2).check(track, 1, Selection())
+    source = EventSource("partition", 0)
+    Span(1, 6, 5, at(1, 3, 4), 2).check(source, 1, Selection())
     with pytest.raises(Corrupt):
-        Span(1, 6, 5, at(1, 3, 4), deleted).check(track, 1, Selection())
+        Span(1, 6, 5, at(1, 3, 4), deleted).check(source, 1, Selection())
 
 
 def test_a_span_is_split_around_its_deleted_events():
-    track, span = Track("partition", 0), Span(1, 8, 9, at(1, 4, 5), 4)
-    assert span.split_at_deleted(track, Selection()) == [
+    source, span = EventSource("partition", 0), Span(1, 8, 9, at(1, 4, 5), 4)
+    assert span.split_at_deleted(source, Selection()) == [
         Span(1, 2, 9, at(1)),
         Span(2, 4, 9, [], 2),
         Span(4, 6, 9, at(4, 5)),
         Span(6, 8, 9, [], 2),
     ]
-    assert span._replace(deleted=3).split_at_deleted(track, Selection(prefix="s")) == [
+    assert span._replace(deleted=3).split_at_deleted(source, Selection(prefix="s")) == [
         Span(1, 2, 9, at(1)),
         Span(2, 4, 9, [], 3),
         Span(4, 8, 9, at(4, 5)),

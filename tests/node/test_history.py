@@ -309,8 +309,8 @@ async def test_cursors_and_rows_without_a_history_are_valid_in_the_founding_one(
     """The library of commit 103af6a stores them so."""
 
     def unnamed(texts):
-        tracks = [Selection(**selection).tracks(1) for selection in SELECTIONS]
-        return [write_cursor(read_cursor(*pair)) for pair in zip(texts, tracks, strict=True)]
+        sources = [Selection(**selection).sources(1) for selection in SELECTIONS]
+        return [write_cursor(read_cursor(*pair)) for pair in zip(texts, sources, strict=True)]
 
     with closing(sqlite3.connect(":memory:")) as db:
         db.execute("CREATE TABLE seen (era)")

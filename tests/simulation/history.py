@@ -8,7 +8,7 @@ from typing import NamedTuple
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.subscriptions import Selection, Track
+from allsource.storage.model.subscriptions import EventSource, Selection
 
 OPEN = -1
 """The operation had not returned when the run ended."""
@@ -140,10 +140,10 @@ class Skipped(NamedTuple):
 
 @dataclass(slots=True)
 class Followed:
-    """What a subscriber received, from the first event of its track on."""
+    """What a subscriber received, from the first event of its source on."""
 
     subscriber: int
-    track: Track
+    source: EventSource
     selection: Selection
     next: int = 1
     """Every number before it is accounted for."""
@@ -152,7 +152,7 @@ class Followed:
     skipped: list[Skipped] = field(default_factory=list)
 
     def __str__(self) -> str:
-        return f"subscriber {self.subscriber} of {self.track}"
+        return f"subscriber {self.subscriber} of {self.source}"
 
 
 class Election(NamedTuple):

@@ -1,4 +1,4 @@
-"""Checks what subscribers received: every committed event of their track, in order, exactly once,
+"""Checks what subscribers received: every committed event of their source, in order, exactly once,
 unless it was deleted and they were told so.
 """
 
@@ -17,9 +17,9 @@ def spans(evidence: Evidence) -> list[str]:
     or counted as deleted."""
     complaints = []
     for followed in evidence.history.followed:
-        ids = _track(evidence, followed)[: followed.next - 1]
+        ids = _source(evidence, followed)[: followed.next - 1]
         wanted = dict(_wanted(evidence, followed, ids))
-        removable, received = evidence.ledgers[followed.track.partition].removable, dict(followed.events)
+        removable, received = evidence.ledgers[followed.source.partition].removable, dict(followed.events)
         for skipped in followed.skipped:
             absent = [
                 number
@@ -37,11 +37,11 @@ def spans(evidence: Evidence) -> list[str]:
     return complaints
 
 
-def _track(evidence: Evidence, followed: Followed) -> list[bytes]:
-    track = followed.track
-    if track.kind == "partition":
-        return evidence.partitions[track.partition]
-    return evidence.streams.get(track.name if track.kind == "stream" else name_of_tag(track.name), [])
+def _source(evidence: Evidence, followed: Followed) -> list[bytes]:
+    source = followed.source
+    if source.kind == "partition":
+        return evidence.partitions[source.partition]
+    return evidence.streams.get(source.name if source.kind == "stream" else name_of_tag(source.name), [])
 
 
 def _wanted(evidence: Evidence, followed: Followed, ids: list[bytes]) -> Iterator[tuple[int, bytes]]:

@@ -1,4 +1,4 @@
-"""Simulated subscribers. Each follows one track as real clients do, with long polls on any replica.
+"""Simulated subscribers. Each follows one source as real clients do, with long polls on any replica.
 
 The real client code determines what a read covers and contains (`read_of`, `span_of`, `Span.check`). A
 subscriber records everything that it receives, which is checked at the end (`spans`). An event that is
@@ -20,7 +20,7 @@ from allsource.cluster.protocol.requests import Result
 from allsource.cluster.protocol.subscriptions import read_of, span_of
 from allsource.node.requests.read.long_polls import CUT_OFF_US, PASSED_OVER_US, TICK_US
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, StreamDeleted, Unavailable
-from allsource.storage.model.subscriptions import Selection, Track
+from allsource.storage.model.subscriptions import EventSource, Selection
 from tests.simulation.history import Followed, History, Skipped
 from tests.simulation.invariants import CommittedLog, Violation
 from tests.simulation.node_code import handler_of
@@ -68,9 +68,9 @@ class Subscriber:
         self._random = random = Random(f"subscriber {plan.seed} {number}")
         self._world = world
         self._nodes = nodes
-        track, selection = _draw_track(random, plan)
-        self._canonical = canonical[track.partition]
-        self._told = Followed(number, track, selection)
+        source, selection = _draw_source(random, plan)
+        self._canonical = canonical[source.partition]
+        self._told = Followed(number, source, selection)
         history.followed.append(self._told)
         self._silent: set[str] = set()
         """Nodes that it has left because they were silent."""
@@ -98,13 +98,13 @@ class Subscriber:
             node.do(handler_of(node).left, connection)
 
     def newest(self) -> int:
-        """The number of the newest committed event of its track."""
-        track = self._told.track
-        if track.kind == "stream":
-            return self._canonical.versions.get(track.name, 0)
+        """The number of the newest committed event of its source."""
+        source = self._told.source
+        if source.kind == "stream":
+            return self._canonical.versions.get(source.name, 0)
         return (
-            self._canonical.numbers.get(track.name, 0)
-            if track.kind == "tag"
+            self._canonical.numbers.get(source.name, 0)
+            if source.kind == "tag"
             else self._canonical.position - 1
         )
 
@@ -134,7 +134,7 @@ class Subscriber:
         self._silent = {node.name for node in self._nodes if node.paused and node.name in self._silent}
         living = [node for node in self._nodes if node.alive and node.name not in self._silent]
         living = living or list(self._nodes)
-        keepers = [node for node in living if self._told.track.partition in node.hosted]
+        keepers = [node for node in living if self._told.source.partition in node.hosted]
         nodes = keepers if keepers and self._random.random() < 0.9 else living
         return nodes[self._turn % len(nodes)]
 
@@ -149,10 +149,10 @@ class Subscriber:
         def reply(answer: Result | AllsourceError | None) -> None:
             self._world.after(ONE_WAY_US, self._answered, attempt, answer)
 
-        read = read_of(told.track, told.next, told.selection, self._limit)
+        read = read_of(told.source, told.next, told.selection, self._limit)
         handler = handler_of(node)
         # Unlike on a real connection, single responses between nodes may be lost: only a timeout helps.
-        wait_ms = self._wait_ms if handler.keeps(told.track.partition) else SHORT_WAIT_MS
+        wait_ms = self._wait_ms if handler.keeps(told.source.partition) else SHORT_WAIT_MS
         node.do(handler.submit, read, wait_ms, connection, reply)
 
     def _look(self) -> None:
@@ -173,7 +173,7 @@ class Subscriber:
             self._world.after(PAUSE_US, self._ask_again, attempt)
         elif (
             isinstance(answer, StreamDeleted)
-            and self._canonical.ledger.state(self._told.track.name).forever
+            and self._canonical.ledger.state(self._told.source.name).forever
         ):
             self._has_ended = True
         elif isinstance(answer, AllsourceError):
@@ -190,7 +190,7 @@ class Subscriber:
         told = self._told
         span = span_of(answer, answer.events(), told.next, told.selection)
         try:
-            span.check(told.track, told.next, told.selection)
+            span.check(told.source, told.next, told.selection)
         except Corrupt as error:
             raise Violation("spans cover every number", f"{self}: {error.message}") from None
         # A process that is about to exit after an exception may have committed without reporting it.
@@ -200,13 +200,13 @@ class Subscriber:
                 "followers see what is committed",
                 f"{self} is told up to {span.next - 1} of {self.newest()}",
             )
-        told.events += [(told.track.number_of(event), event.id) for event in span.events]
+        told.events += [(told.source.number_of(event), event.id) for event in span.events]
         if span.deleted:
             told.skipped.append(Skipped(self._world.now, span.first, span.next, span.deleted))
         told.next = span.next
 
 
-def _draw_track(random: Random, plan: Plan) -> tuple[Track, Selection]:
+def _draw_source(random: Random, plan: Plan) -> tuple[EventSource, Selection]:
     partition = random.randrange(plan.partitions)
     stream = stream_of(partition, random.randrange(plan.load.streams), plan.partitions)
     tag = random.choice(tags_of(partition, plan.partitions))
@@ -219,7 +219,7 @@ def _draw_track(random: Random, plan: Plan) -> tuple[Track, Selection]:
             Selection(tag=tag, types=("none",)),
         )
     )
-    return selection.tracks(plan.partitions)[0], selection
+    return selection.sources(plan.partitions)[0], selection
 
 
 __all__ = ["STUCK_US", "Subscriber"]

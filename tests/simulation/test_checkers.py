@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from allsource.storage.model.entry import EVENTS, NOOP, Append, Entry, Mark, NewAppend, make_entry
-from allsource.storage.model.subscriptions import Selection, Track
+from allsource.storage.model.subscriptions import EventSource, Selection
 from tests.simulation.checkers import judge
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import Evidence
@@ -67,7 +67,7 @@ class HistoryBuilder:
         )
         self.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B, C), (1, 2, 3))
         self.looked = ReadOperation(3, 0, A_MARK + "m", 82, 84, OK, mark=(2, 7))
-        self.followed = Followed(5, Track("tag", 0, "x"), Selection(tag="x"), 3, [(1, A), (2, B)])
+        self.followed = Followed(5, EventSource("tag", 0, "x"), Selection(tag="x"), 3, [(1, A), (2, B)])
         self.elections = [Election(0, 1, "n1", 1), Election(0, 2, "n2", 1)]
         self.log = [_noop(1), _entry(2, 1, FIRST), _entry(3, 3, SECOND, MOVED)]
         self.replica = list(self.log)

@@ -10,7 +10,7 @@ from allsource.storage.model.deletions import Deletion, DeletionState, mark_name
 from allsource.storage.model.entry import EVENTS, Mark, make_entry, make_gap
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.subscriptions import Selection, Track
+from allsource.storage.model.subscriptions import EventSource, Selection
 from tests.simulation.checkers import judge
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import Evidence
@@ -76,7 +76,7 @@ class Run:
         )
         self.read = ReadOperation(2, 0, "s", 50, 55, OK, (None, None, C), (0, 0, 0))
         self.followed = Followed(
-            3, Track("stream", 0, "s"), Selection(stream="s"), 4, [(3, C)], [Skipped(50, 1, 4, 2)]
+            3, EventSource("stream", 0, "s"), Selection(stream="s"), 4, [(3, C)], [Skipped(50, 1, 4, 2)]
         )
         self.replica = [self.log[0], make_gap(self.log[1], 2, 2), *self.log[2:]]
 

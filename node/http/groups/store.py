@@ -38,7 +38,7 @@ from allsource.storage.model.errors import Overloaded
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 
 PAGE_EVENTS = 200
 """The largest page. A request reads one page of every partition at a time."""
@@ -104,11 +104,11 @@ class ServiceStore:
             raise denied
         return await self.ask(request, Lag)
 
-    async def newest(self, track: Track) -> int:
-        if track.partition not in self._ends:
-            past_the_end = ReadPartition(track.partition, NUMBER_MAX, 1, local=self.local)
-            self._ends[track.partition] = (await self.ask(past_the_end, PartitionPage)).last_position
-        return self._ends[track.partition]
+    async def newest(self, source: EventSource) -> int:
+        if source.partition not in self._ends:
+            past_the_end = ReadPartition(source.partition, NUMBER_MAX, 1, local=self.local)
+            self._ends[source.partition] = (await self.ask(past_the_end, PartitionPage)).last_position
+        return self._ends[source.partition]
 
     async def read_mark(self, partition: int, name: str) -> MarkState:
         return await self.ask(ReadMark(partition, name, self.local), MarkState)

@@ -27,7 +27,7 @@ from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import Source
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
-from allsource.storage.model.subscriptions import Selection, Span, Track
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_MS = 30_000
 """The timeout of each read for events."""
@@ -38,7 +38,7 @@ AHEAD_BYTES = 1 << 20
 POLL_S = 0.1
 """How often a blocked subscription checks whether memory was freed."""
 
-_Place = tuple[Track, int]
+_Place = tuple[EventSource, int]
 """Where a page begins."""
 
 
@@ -91,14 +91,21 @@ class ServiceFeed(ClusterFeed):
         self.closing = True
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
-        asked = read_of(track, first, selection, limit, waits=waits, history=history)
-        ask = partial(self._ask, timeout_ms=WAIT_MS, place=(track, first))
+        asked = read_of(source, first, selection, limit, waits=waits, history=history)
+        ask = partial(self._ask, timeout_ms=WAIT_MS, place=(source, first))
         try:
             page = await fetch(ask, asked)
             if page is None:
-                async with self._turn:  # many tracks may have events: read one page at a time
+                async with self._turn:  # many sources may have events: read one page at a time
                     while page is None:
                         await self._wait_for_capacity()
                         page = await fetch(ask, asked)
@@ -108,15 +115,15 @@ class ServiceFeed(ClusterFeed):
         size = sum([piece.chunk.raw_size for piece in page.slices])
         return span_of(page, await self._context.work(size, page.events), first, selection)
 
-    def sent(self, track: Track, first: int) -> None:
+    def sent(self, source: EventSource, first: int) -> None:
         """Release the memory of the span that starts at `first`."""
-        self._hold((track, first), 0)
+        self._hold((source, first), 0)
         self._sent.set()
 
     def forget(self) -> None:
         """Release all buffered pages, and end the long polls."""
-        for track, first in list(self._sizes):
-            self.sent(track, first)
+        for source, first in list(self._sizes):
+            self.sent(source, first)
         self.closing = True
         self._service.on_drain(self)
         self.closing = False
@@ -139,11 +146,11 @@ class ServiceFeed(ClusterFeed):
                 async with asyncio.timeout(POLL_S):
                     await self._sent.wait()
 
-    async def _read_event(self, track: Track, number: int, history: int | None = None) -> Page:
+    async def _read_event(self, source: EventSource, number: int, history: int | None = None) -> Page:
         """The event of this number, or the next one that the user may see."""
-        asked = read_of(track, number, Selection(), 1)
+        asked = read_of(source, number, Selection(), 1)
         if not self._user_admission.allows(asked):
-            asked = read_of(track, number, Selection(prefix=self._prefix, notices=True), 1)
+            asked = read_of(source, number, Selection(prefix=self._prefix, notices=True), 1)
         page = await self._ask(asked._replace(local=False, history=history, waits=False), FIND_MS)
         assert isinstance(page, Page)
         return page

@@ -28,7 +28,7 @@ from allsource.node.http.subscriptions.transports import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import Selection, Span, Track, selection_of
+from allsource.storage.model.subscriptions import EventSource, Selection, Span, selection_of
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
@@ -118,7 +118,7 @@ class Subscriptions:
         query = Query(request)
         context, caller = connection_context_of(request), caller_of(request)
         selection = _selection_in(query)
-        first, *_ = selection.tracks(self._partitions)
+        first, *_ = selection.sources(self._partitions)
         user_admission = UserAdmission(self._admission, self._service, caller.user)
         self._admission.check(caller.user, read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
@@ -209,24 +209,24 @@ async def _send_all(
     while True:
         try:
             async with asyncio.timeout(HEARTBEAT_S):
-                track, span = await events.next_span()
+                source, span = await events.next_span()
         except TimeoutError:
             await transport.send("cursor", events.cursor)
             continue
         except AllsourceError as error:
             await transport.send("end", events.cursor, error_body(error))
             return
-        if not await _send_events(transport, events, track, span, context):
+        if not await _send_events(transport, events, source, span, context):
             del span  # free the memory: the client may grant nothing for hours
             await events.pause()
             feed.forget()
             await transport.granted()
             events.resume()
             continue
-        feed.sent(track, span.first)
-        events.passed(track, span.next)
+        feed.sent(source, span.first)
+        events.passed(source, span.next)
         if span.deleted:
-            deleted = {"count": span.deleted, "partition": track.partition}
+            deleted = {"count": span.deleted, "partition": source.partition}
             await transport.send("deleted", events.cursor, deleted)
         if events.is_caught_up and not was_caught_up:
             await transport.send("caught-up", events.cursor)
@@ -236,7 +236,7 @@ async def _send_all(
 async def _send_events(
     transport: SubscriptionTransport,
     events: Subscription,
-    track: Track,
+    source: EventSource,
     span: Span,
     context: ConnectionContext,
 ) -> bool:
@@ -249,7 +249,7 @@ async def _send_events(
         except TimeoutError:
             return False
         some = span.events[at : at + granted]
-        batch = [(event, _cursor_after(events, track, event)) for event in some]
+        batch = [(event, _cursor_after(events, source, event)) for event in some]
         await transport.send_events(
             await context.work(_effort(some), partial(transport.text_of, batch)), len(some)
         )
@@ -257,9 +257,9 @@ async def _send_events(
     return True
 
 
-def _cursor_after(events: Subscription, track: Track, event: Event) -> str:
+def _cursor_after(events: Subscription, source: EventSource, event: Event) -> str:
     """Advance the cursor past an event and return it."""
-    events.passed(track, track.number_of(event) + 1)
+    events.passed(source, source.number_of(event) + 1)
     return events.cursor
 
 

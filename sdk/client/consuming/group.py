@@ -22,7 +22,7 @@ from allsource.storage.model.groups import (
     skip_mark,
     table_mark,
 )
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS, GroupControl
 from allsource.storage.subscriptions.group_control import GroupPartition as GroupPartition
 from allsource.storage.subscriptions.group_control import GroupState as GroupState
@@ -53,7 +53,7 @@ class ConsumerGroup(GroupControl):
         await self._notify_members()
 
     async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
-        first = await first_of(self._access.feed, Track("partition", partition), start)
+        first = await first_of(self._access.feed, EventSource("partition", partition), start)
         await self._move(partition, first - 1, only_forward=only_forward)
 
     async def has_table(self) -> bool:

@@ -51,7 +51,7 @@ from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import Span, Track, write_cursor
+from allsource.storage.model.subscriptions import EventSource, Span, write_cursor
 from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
@@ -115,7 +115,7 @@ class PartitionWorker:
         self._dequeued = asyncio.Event()
         self._store, self._feed = access.store, access.feed
         self._options = options
-        self._track = Track("partition", partition)
+        self._source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
         self._given_up = asyncio.Event()
         self._is_doubtful = False
@@ -153,7 +153,7 @@ class PartitionWorker:
         except Unavailable:  # the client is closed
             raise
         except (HandlerFailed, Rejected) as failure:
-            await record_failure(self._store, self._options.group, self._track.partition, failure)
+            await record_failure(self._store, self._options.group, self._source.partition, failure)
             raise
         finally:
             self._isolation.unchecked.discard(self)
@@ -181,13 +181,13 @@ class PartitionWorker:
         # After the claim, because a member that widens the filter fences only the claims before it.
         stored = await persist(lambda: read_definition(self._store, options.group), self._given_up)
         if stored.filter is not None and not options.filter.covers(stored.filter):
-            raise PartitionLost(f"the filter has changed since {self._track} was assigned")
+            raise PartitionLost(f"the filter has changed since {self._source} was assigned")
         self._parking = Parking(
             self._store,
             self._links,
             self._claim.parking,
             self._given_up,
-            partition=self._track.partition,
+            partition=self._source.partition,
             prefix=options.selection.prefix,
             on_deleted=options.on_deleted,
         )
@@ -247,14 +247,14 @@ class PartitionWorker:
             self._isolation.unchecked.discard(self)
 
     async def _claimed(self) -> Claim:
-        options, partition = self._options, self._track.partition
-        self._lineage = await persist(lambda: self._feed.lineage(self._track), self._given_up)
+        options, partition = self._options, self._source.partition
+        self._lineage = await persist(lambda: self._feed.lineage(self._source), self._given_up)
         table = options.table
         if table is not None:
             table = self._table = RetryingTable(table, options.retry, self._given_up, self._lineage)
 
         async def begin() -> int:
-            return await first_of(self._feed, self._track, options.start) - 1
+            return await first_of(self._feed, self._source, options.start) - 1
 
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
         try:
@@ -266,19 +266,19 @@ class PartitionWorker:
                 f"another member claimed partition {partition} first", **refused.details
             ) from refused
         if table is not None:
-            newest = await persist(lambda: self._feed.newest(self._track), self._given_up)
+            newest = await persist(lambda: self._feed.newest(self._source), self._given_up)
             if claimed.position > newest:
                 raise ahead_of_store(options.group, partition, claimed.position, newest)
         return claimed
 
     async def _check_new(self) -> None:
         """Raise `HandlerFailed` if a restore may have lost the position, and `start` could be after it."""
-        group, partition = self._options.group, self._track.partition
+        group, partition = self._options.group, self._source.partition
         if self._options.start == "beginning":
             return
         stream = stream_of_group(group)
         forks = await self._feed.lineage(
-            Track("stream", partition_of(stream, self._feed.partition_count), stream)
+            EventSource("stream", partition_of(stream, self._feed.partition_count), stream)
         )
         if any(fork.after for fork in forks):
             raise HandlerFailed(
@@ -292,24 +292,24 @@ class PartitionWorker:
     # -- events
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
-        selection, track = self._options.selection, self._track
+        selection, source = self._options.selection, self._source
         events = Subscription(
             BoundedFeed(self._feed, self._stage_bytes),
-            selection._replace(partition=track.partition),
-            after=write_cursor({track: self._progress.position + 1}, {track: self._lineage}),
+            selection._replace(partition=source.partition),
+            after=write_cursor({source: self._progress.position + 1}, {source: self._lineage}),
             on_deleted=self._options.on_deleted,
         )
         events.held_bytes_max = self._stage_bytes
         async with events:
             while (span := await self._next(events)) is not None:
-                self._check_history(events.history_of(track))
+                self._check_history(events.history_of(source))
                 self._newest = span.newest
                 if span.deleted:
                     _log.warning(
                         "group %s: passing over %s at positions %d to %d of %s",
                         self._options.group,
                         pluralize(span.deleted, "deleted event"),
-                        *(span.first, span.next - 1, track),
+                        *(span.first, span.next - 1, source),
                     )
                 wanted = [event for event in span.events if not is_bookkeeping(event.stream, event.type)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
@@ -323,7 +323,7 @@ class PartitionWorker:
     def _check_history(self, history: int) -> None:
         """Raise `PartitionLost` unless the partition was claimed in this history."""
         if history != current_history(self._lineage):
-            raise PartitionLost(f"{self._track} was recovered by force since it was claimed")
+            raise PartitionLost(f"{self._source} was recovered by force since it was claimed")
 
     async def _next(self, events: Subscription) -> Span | None:
         """The next span, or None once the partition is being released."""
@@ -437,25 +437,25 @@ class PartitionWorker:
             return
 
         async def move() -> None:
-            self._check_history(current_history(await self._feed.lineage(self._track, self._lineage)))
-            await self._store.move_marks(self._track.partition, marks)
+            self._check_history(current_history(await self._feed.lineage(self._source, self._lineage)))
+            await self._store.move_marks(self._source.partition, marks)
 
         try:
             await persist(move, given_up)
         except MarkRefused as refused:
             if refused.details.get("generation") != self._claim.generation:
                 raise PartitionLost(
-                    f"another member has claimed {self._track}", **refused.details
+                    f"another member has claimed {self._source}", **refused.details
                 ) from refused
             if others and len(marks) > len(others):  # the group's mark is already there
-                await persist(lambda: self._store.move_marks(self._track.partition, others), given_up)
+                await persist(lambda: self._store.move_marks(self._source.partition, others), given_up)
         self._marked = max(self._marked, position)
 
     async def _check_claim(self) -> None:
         name = mark_of_group(self._options.group)
-        found = await persist(lambda: self._store.read_mark(self._track.partition, name))
+        found = await persist(lambda: self._store.read_mark(self._source.partition, name))
         if found.generation != self._claim.generation:
-            raise PartitionLost(f"the group's position in {self._track} was changed")
+            raise PartitionLost(f"the group's position in {self._source} was changed")
 
     async def _record_attempt(self, crashes: int | None) -> None:
         """See `attempts.Record`."""
@@ -473,8 +473,8 @@ class PartitionWorker:
     async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
         """Replay parked events whenever the stream of links requests it, including requests from before the
         claim."""
-        track = Track("stream", partition_of(self._links), self._links)
-        links = self._store.subscribe(stream=self._links, after=write_cursor({track: links_read + 1}))
+        source = EventSource("stream", partition_of(self._links), self._links)
+        links = self._store.subscribe(stream=self._links, after=write_cursor({source: links_read + 1}))
         links.trusts_cursor = True  # read under this claim
         async with links:
             for stream in self._parking.replay_requested:

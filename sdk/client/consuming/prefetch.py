@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage
-from allsource.storage.model.subscriptions import Selection, Span, Track
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
 from allsource.storage.subscriptions.subscription import PAGE_EVENTS, Feed
 
 PREFETCH_BYTES = 64 << 20
@@ -28,7 +28,7 @@ def size_of(event: Event) -> int:
 
 
 class BoundedFeed:
-    """A `Feed` of one track whose spans have about `page_bytes`. A read can limit only the number of
+    """A `Feed` of one source whose spans have about `page_bytes`. A read can limit only the number of
     events, so the limit follows their recent size, and a span that is much too large is fetched again."""
 
     def __init__(self, feed: Feed, page_bytes: int) -> None:
@@ -45,15 +45,22 @@ class BoundedFeed:
     def is_closed(self) -> bool:
         return self._feed.is_closed
 
-    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
-        return await self._feed.lineage(track, known)
+    async def lineage(self, source: EventSource, known: Lineage = ()) -> Lineage:
+        return await self._feed.lineage(source, known)
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
         while True:
             asked = min(limit, self._limit)
-            span = await self._feed.follow(track, first, selection, asked, waits=waits, history=history)
+            span = await self._feed.follow(source, first, selection, asked, waits=waits, history=history)
             count, size = len(span.events), sum(map(size_of, span.events))
             if count:
                 self._limit = max(1, count * self._page_bytes // size)

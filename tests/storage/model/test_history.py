@@ -22,14 +22,14 @@ from allsource.storage.model.history import (
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
 from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.subscriptions import (
-    Track,
+    EventSource,
     names_history,
     read_cursor_and_lineages,
     write_cursor,
 )
 from tests.storage.logs import LogModel
 
-TRACK = Track("partition", 3)
+TRACK = EventSource("partition", 3)
 
 
 @pytest.mark.parametrize(("voters", "after"), [(("n1", "n2", "n3"), 3), (("n1", "n2"), 5)])
@@ -68,7 +68,7 @@ def test_a_cursor_before_every_fork_is_one_of_version_1_to_the_released_versions
 
 
 def test_the_cursor_of_a_new_cluster_names_its_history_once():
-    cursor = {Track("partition", partition): 1 + partition for partition in range(1024)}
+    cursor = {EventSource("partition", partition): 1 + partition for partition in range(1024)}
     lineages = dict.fromkeys(list(cursor)[1:], (Fork(0, HISTORY_MAX, FOUNDED),))
     text = write_cursor(cursor, lineages)
     assert len(text) <= len(write_cursor(cursor)) + 8

@@ -12,16 +12,16 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.model.subscriptions import (
+    EventSource,
     Selection,
     Span,
-    Track,
     read_cursor,
     selection_of,
     write_cursor,
 )
 
 ALL = Selection()
-PARTITION = Track("partition", 3)
+PARTITION = EventSource("partition", 3)
 
 
 def event(position: int, stream: str = "s", type: str = "T", version: int = 1, number: int = 0) -> Event:
@@ -71,23 +71,23 @@ def test_a_filter_allows_gaps_in_spans_but_not_disorder() -> None:
 
 def test_streams_and_tags_have_numbers_of_their_own() -> None:
     found = [event(10, version=2, number=7), event(30, version=3, number=8)]
-    Span(2, 4, 3, found).check(Track("stream", 3, "s"), 2, ALL)
-    Span(7, 9, 8, found).check(Track("tag", 3, "t"), 7, ALL)
+    Span(2, 4, 3, found).check(EventSource("stream", 3, "s"), 2, ALL)
+    Span(7, 9, 8, found).check(EventSource("tag", 3, "t"), 7, ALL)
 
 
 # -- selections
 
 
-def test_the_tracks_of_a_selection() -> None:
-    assert selection_of("a", None, None, None, (), ()).tracks(32) == [
-        Track("stream", partition_of("a"), "a")
+def test_the_sources_of_a_selection() -> None:
+    assert selection_of("a", None, None, None, (), ()).sources(32) == [
+        EventSource("stream", partition_of("a"), "a")
     ]
-    assert selection_of(None, "a", None, None, (), ()).tracks(32) == [
-        Track("tag", partition_of_tag("a"), "a")
+    assert selection_of(None, "a", None, None, (), ()).sources(32) == [
+        EventSource("tag", partition_of_tag("a"), "a")
     ]
-    assert selection_of(None, None, 0, None, (), ()).tracks(32) == [Track("partition", 0)]
-    assert selection_of(None, None, None, "a", (), ()).tracks(3) == [
-        Track("partition", p) for p in range(3)
+    assert selection_of(None, None, 0, None, (), ()).sources(32) == [EventSource("partition", 0)]
+    assert selection_of(None, None, None, "a", (), ()).sources(3) == [
+        EventSource("partition", p) for p in range(3)
     ]
 
 
@@ -104,41 +104,41 @@ def test_which_events_a_selection_matches() -> None:
 
 # -- cursors
 
-KINDS: list[list[Track]] = [
-    [Track("partition", partition) for partition in range(32)],
-    [Track("partition", 3)],
-    [Track("stream", 3, "order-1")],
-    [Track("tag", 3, "order-1")],
+KINDS: list[list[EventSource]] = [
+    [EventSource("partition", partition) for partition in range(32)],
+    [EventSource("partition", 3)],
+    [EventSource("stream", 3, "order-1")],
+    [EventSource("tag", 3, "order-1")],
 ]
 
 
 @given(st.sampled_from(KINDS), st.lists(st.integers(1, 2**63 - 1), min_size=32, max_size=32))
-def test_a_cursor_round_trips(tracks: list[Track], numbers: list[int]) -> None:
-    cursor = dict(zip(tracks, numbers, strict=False))
+def test_a_cursor_round_trips(sources: list[EventSource], numbers: list[int]) -> None:
+    cursor = dict(zip(sources, numbers, strict=False))
     text = write_cursor(cursor)
     assert text.replace("-", "").replace("_", "").isalnum(), "it can stand in a URL"
-    assert read_cursor(text, tracks) == cursor
+    assert read_cursor(text, sources) == cursor
 
 
 def test_a_cursor_belongs_to_its_subscription() -> None:
     others = [
-        [Track("partition", partition) for partition in range(16)],
-        [Track("partition", 4)],
-        [Track("stream", 3, "order-2")],
+        [EventSource("partition", partition) for partition in range(16)],
+        [EventSource("partition", 4)],
+        [EventSource("stream", 3, "order-2")],
     ]
-    for tracks in KINDS:
-        text = write_cursor(dict.fromkeys(tracks, 5))
+    for sources in KINDS:
+        text = write_cursor(dict.fromkeys(sources, 5))
         for other in [*KINDS, *others]:
-            if other != tracks:
+            if other != sources:
                 with pytest.raises(InvalidRequest, match="another subscription"):
                     read_cursor(text, other)
 
 
 @given(st.one_of(st.text(), st.binary().map(lambda raw: raw.hex())))
 def test_other_text_is_not_a_cursor(text: str) -> None:
-    for tracks in KINDS:
+    for sources in KINDS:
         with pytest.raises(InvalidRequest, match="cursor"):
-            read_cursor(text, tracks)
+            read_cursor(text, sources)
 
 
 @pytest.mark.parametrize("number", [0, -1, 2**63, True, "5", None])

@@ -15,7 +15,7 @@ from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES
 from allsource.storage.model.partition import partition_of_tag
-from allsource.storage.model.subscriptions import Track
+from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
 from allsource.storage.postgres import deleting, log_indexes, log_tables, scavenging
 from allsource.storage.postgres.driver import connect
@@ -213,8 +213,8 @@ async def test_a_repository_with_deletions(
         "info of a deleted stream": lambda: events.get_stream_info("gone{t}"),
         "page of streams": lambda: events.list_streams(prefix="m", after=name(ROWS // 2), limit=3),
         "streams of a partition": lambda: events.get_streams_by_partition(PARTITION, limit=3),
-        "end of a stream": lambda: events._newest(Track("stream", PARTITION, LONG)),
-        "end of a tag": lambda: events._newest(Track("tag", PARTITION, "t")),
+        "end of a stream": lambda: events._newest(EventSource("stream", PARTITION, LONG)),
+        "end of a tag": lambda: events._newest(EventSource("tag", PARTITION, "t")),
         "forget": lambda: deleting.forget(connection, 1, 1),
         "forget an append": lambda: deleting.forget_append(connection, PARTITION, 200_000 + ROWS // 2, 0),
         "superseded record": lambda: deleting.delete_at(connection, [(PARTITION, 99_999)]),

@@ -11,7 +11,7 @@ import pytest
 from allsource.storage.model.errors import AllsourceError, Corrupt, HistoryChanged, NoOwner, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import FOUNDED, Fork, current_history
-from allsource.storage.model.subscriptions import Selection, Span, Track, write_cursor
+from allsource.storage.model.subscriptions import EventSource, Selection, Span, write_cursor
 from allsource.storage.subscriptions import subscription as module
 from allsource.storage.subscriptions.subscription import Subscription
 from tests.waiting import until
@@ -41,23 +41,30 @@ class Log:
         self.news = asyncio.Event()
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
-        self.asked.append((track.partition, first))
-        of = self.events[track.partition]
+        self.asked.append((source.partition, first))
+        of = self.events[source.partition]
         while len(of) < first:
             await self.news.wait()
         found = of[first - 1 : first - 1 + min(limit, self.page)]
         return self.spoil(Span(first, first + len(found), len(of), found))
 
-    async def newest(self, track: Track) -> int:
-        return len(self.events[track.partition])
+    async def newest(self, source: EventSource) -> int:
+        return len(self.events[source.partition])
 
-    async def lineage(self, track, known=()):
+    async def lineage(self, source, known=()):
         return ()
 
-    async def time_at(self, track: Track, number: int) -> int:
-        return self.events[track.partition][number - 1].timestamp_us
+    async def time_at(self, source: EventSource, number: int) -> int:
+        return self.events[source.partition][number - 1].timestamp_us
 
 
 async def take(subscription: Subscription, count: int) -> list[tuple[int, int]]:
@@ -153,13 +160,13 @@ async def test_a_cursor_ahead_of_the_store_is_rejected_but_not_one_ahead_of_a_re
     class Lagging(Log):
         lagging = 2
 
-        async def follow(self, track, first, selection, limit, *, waits, history):
+        async def follow(self, source, first, selection, limit, *, waits, history):
             if self.lagging:
                 self.lagging -= 1
                 return Span(first, first, 3, [])
-            return await super().follow(track, first, selection, limit, waits=waits, history=history)
+            return await super().follow(source, first, selection, limit, waits=waits, history=history)
 
-    cursor = write_cursor({Track("partition", 0): 10}, {})
+    cursor = write_cursor({EventSource("partition", 0): 10}, {})
     log, older = Lagging(), Lagging()
     log.append(0, 10)
     older.append(0, 8)
@@ -176,7 +183,7 @@ async def test_a_subscription_reads_before_it_long_polls_even_after_a_pause() ->
     log = Log()
 
     async def nothing(
-        track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        source: EventSource, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
         if waits:
             await asyncio.Event().wait()
@@ -209,9 +216,16 @@ class Busy(Log):
     """Its first partition always has more events, and the others cannot be read."""
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
     ) -> Span:
-        if track.partition:
+        if source.partition:
             raise NotFound("gone")
         return Span(first, first + 1, first + 1, [])
 
@@ -308,18 +322,18 @@ async def test_a_replica_that_has_not_reached_the_fork_does_not_reject_a_cursor(
     class Recovered(Log):
         lagging = 2
 
-        async def follow(self, track, first, selection, limit, *, waits, history):
+        async def follow(self, source, first, selection, limit, *, waits, history):
             if self.lagging:
                 self.lagging -= 1
                 raise HistoryChanged("this replica knows no such history")
-            return await super().follow(track, first, selection, limit, waits=waits, history=history)
+            return await super().follow(source, first, selection, limit, waits=waits, history=history)
 
-        async def lineage(self, track, known=()):
+        async def lineage(self, source, known=()):
             return (Fork(1, 7),)
 
-    log, track = Recovered(), Track("partition", 0)
+    log, source = Recovered(), EventSource("partition", 0)
     log.append(0, 4)
-    cursor = write_cursor({track: 4}, {track: await log.lineage(track)})
+    cursor = write_cursor({source: 4}, {source: await log.lineage(source)})
     async with Subscription(log, Selection(), after=cursor) as events:
         assert await take(events, 1) == [(0, 4)]
 
@@ -329,19 +343,19 @@ async def test_a_cursor_without_a_history_is_valid_in_the_founding_of_each_parti
     lineages = [(Fork(0, 7, FOUNDED),), (), (Fork(0, 7, FOUNDED),)]
 
     class Mixed(Log):
-        async def follow(self, track, first, selection, limit, *, waits, history):
-            if history != current_history(lineages[track.partition]):
+        async def follow(self, source, first, selection, limit, *, waits, history):
+            if history != current_history(lineages[source.partition]):
                 raise HistoryChanged("another history")
-            return await super().follow(track, first, selection, limit, waits=waits, history=history)
+            return await super().follow(source, first, selection, limit, waits=waits, history=history)
 
-        async def lineage(self, track, known=()):
-            return lineages[track.partition]
+        async def lineage(self, source, known=()):
+            return lineages[source.partition]
 
-    log, tracks = Mixed(3), Selection().tracks(3)
+    log, sources = Mixed(3), Selection().sources(3)
     for partition in range(3):
         log.append(partition, 3)
-    async with Subscription(log, Selection(), after=write_cursor(dict.fromkeys(tracks, 3))) as events:
+    async with Subscription(log, Selection(), after=write_cursor(dict.fromkeys(sources, 3))) as events:
         assert sorted(await take(events, 3)) == [(0, 3), (1, 3), (2, 3)]
         assert events.cursor == write_cursor(
-            dict.fromkeys(tracks, 4), dict(zip(tracks, lineages, strict=True))
+            dict.fromkeys(sources, 4), dict(zip(sources, lineages, strict=True))
         )
