@@ -50,8 +50,7 @@ from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.bootstrap.origins import Origins
 from allsource.node.checkpoints import Checkpoints, Scavenging
 from allsource.node.compiled import loading
-from allsource.node.console.origins import schemes_of
-from allsource.node.console.site import ConsoleSite
+from allsource.node.console.site import ConsoleSite, schemes_of
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers

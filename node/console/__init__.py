@@ -1,7 +1,6 @@
 """The web console, which every node serves at `/ui/`.
 
-    site       the files, the redirect to them, and their security headers
-    origins    the web origins of the cluster's members                        pure
+    site       the files, the redirect to them, their security headers, and the members' web origins
     static/    the application: ES modules, CSS and SVG, served as they are written
 
 The application is a client of the documented HTTP API, with the rights of the user who signed in. Its files

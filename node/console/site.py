@@ -7,6 +7,7 @@ path can reach the file system, and an upgrade of the package cannot mix two ver
 from __future__ import annotations
 
 import hashlib
+import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
@@ -15,7 +16,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from allsource.node.console.origins import origins_of
+from allsource.config.schema import TlsSettings
 from allsource.node.http.responses import Answer
 
 PATH = "/ui/"
@@ -36,6 +37,11 @@ _POLICY = (
 )
 _SOURCE = re.compile(r"https?://[a-z0-9.-]+(:[0-9]+)?")
 """The origins that a policy can name. Its grammar has no IPv6 addresses and no underscores."""
+
+_LOOPBACK = ("127.0.0.1", "[::1]", "localhost")
+"""The names that people use interchangeably for a node on their own machine."""
+_WILDCARDS = ("0.0.0.0", "[::]")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 class File(NamedTuple):
@@ -59,6 +65,33 @@ def read_files(directory: Path) -> Mapping[str, File]:
     if index := files.get(f"{PATH}index.html"):
         files[PATH] = index
     return files
+
+
+def schemes_of(tls: TlsSettings) -> tuple[str, ...]:
+    """The URL schemes that the HTTP port accepts."""
+    if tls.is_optional:
+        return ("http", "https")
+    return ("https",) if tls.is_on else ("http",)
+
+
+def origins_of(addresses: Iterable[tuple[str, int]], schemes: tuple[str, ...]) -> frozenset[str]:
+    """The origins of these hosts and HTTP ports, exactly as a browser writes them in `Origin`."""
+    return frozenset(
+        f"{scheme}://{name}" if port == _DEFAULT_PORTS[scheme] else f"{scheme}://{name}:{port}"
+        for host, port in addresses
+        for name in _names_of(host)
+        for scheme in schemes
+    )
+
+
+def _names_of(host: str) -> tuple[str, ...]:
+    try:
+        name = f"[{ipaddress.IPv6Address(host).compressed}]"
+    except ValueError:
+        name = host.lower()
+    if name in _WILDCARDS:
+        return ()
+    return _LOOPBACK if name in _LOOPBACK else (name,)
 
 
 def content_security_policy(origins: Iterable[str]) -> str:

@@ -4,8 +4,7 @@
 * `metrics`, `histogram`: lock-free counters and histograms.
 * `prometheus`: exports them.
 * `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
-* `logging`: sets up the log.
-* `log_sink`: writes log lines without blocking or raising.
+* `logging`: sets up the log, and writes its lines without blocking or raising.
 * `log_backoff`: limits how often a lasting condition or a repeated event is logged.
 * `leadership`: merges leadership changes into one log line.
 * `audit`: logs administrative actions and rejected credentials.

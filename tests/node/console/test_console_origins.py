@@ -10,8 +10,7 @@ import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.config.schema import HttpSettings, Limits, TlsSettings
-from allsource.node.console.origins import origins_of, schemes_of
-from allsource.node.console.site import ConsoleSite
+from allsource.node.console.site import ConsoleSite, origins_of, schemes_of
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit

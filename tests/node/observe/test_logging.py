@@ -18,8 +18,14 @@ import pytest
 import structlog
 
 from allsource.config.schema import LogSettings
-from allsource.node.observe.log_sink import LINE_BYTES_MAX, QUEUED_BYTES_MAX, LogSink, SinkStream, output_to
-from allsource.node.observe.logging import node_log
+from allsource.node.observe.logging import (
+    LINE_BYTES_MAX,
+    QUEUED_BYTES_MAX,
+    LogSink,
+    SinkStream,
+    node_log,
+    output_to,
+)
 
 PATIENCE_S = 60.0
 
