@@ -54,6 +54,11 @@ class Parameter(NamedTuple):
     example: Any = None
     """None: none is shown."""
 
+    @property
+    def is_list(self) -> bool:
+        """Whether it may be given several times."""
+        return self.schema.get("type") == "array"
+
 
 _NO_TIMEOUT = Parameter("timeout", "query", "Accepted and ignored.", {"type": "string"})
 

@@ -146,8 +146,9 @@ def check_query(request: web.Request, operation: Operation) -> None:
     known = operation.query_parameters
     for name in request.query:
         if name not in known:
-            raise InvalidRequest(f"unknown query parameter {name!r}; known here: {', '.join(known)}")
-        if known[name].schema.get("type") != "array" and len(request.query.getall(name)) > 1:
+            names = ", ".join(sorted(known, key=lambda name: (name != "timeout", known[name].is_list)))
+            raise InvalidRequest(f"unknown query parameter {name!r}; known here: {names}")
+        if not known[name].is_list and len(request.query.getall(name)) > 1:
             raise InvalidRequest(f"query parameter {name!r} is given twice")
 
 
