@@ -12,6 +12,8 @@ import pytest
 
 from tests.examples import fenced, page
 
+pytestmark = pytest.mark.process
+
 PAGE = "".join(page(f"guides/{name}") for name in ("typed-events", "testing", "tracing"))
 
 

@@ -225,6 +225,7 @@ def test_seeded_modules_never_use_the_global_random_generator() -> None:
     assert not violations, "\n".join(["", *violations])
 
 
+@pytest.mark.long
 def test_no_top_level_folder_is_imported_by_its_bare_name() -> None:
     """Bare `config` or `node` would be another distribution's package on a user's machine."""
     violations = []
@@ -273,6 +274,7 @@ def test_types_are_shipped_and_checked(package: str) -> None:
             assert checked.resolve() == module.path
 
 
+@pytest.mark.tooling
 def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     """Builds the wheel with pip, from a copy of the source and without the network."""
     source = tmp_path / "source"

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.checkout import Checkout
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux builds")
+pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="only Linux builds")]
 
 SLOW = 'sleep 200 & echo $! >>"$0.compilers"; wait'
 ANNOUNCED = "in the background"

@@ -17,6 +17,8 @@ from scripts.benchmarks.peers.system import Conflict, System
 from scripts.benchmarks.peers.workloads import WORKLOADS, WrongResult
 from scripts.benchmarks.shared import command_line
 
+pytestmark = pytest.mark.long
+
 EVENTS = Events(bodies=500)
 SVG = "{http://www.w3.org/2000/svg}"
 

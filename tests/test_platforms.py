@@ -15,6 +15,8 @@ from packaging.requirements import Requirement
 from allsource.cli.control.cluster import write_config
 from allsource.testing.node import MemoryNode
 
+pytestmark = pytest.mark.process
+
 PROJECT = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
 NATIVE = {"rocksdict", "uvloop", "cryptography"}
 

@@ -19,6 +19,8 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.support.nodes import Nodes, settings_in
 
+pytestmark = pytest.mark.long
+
 STREAM = "order-1"
 NUMBER_MAX = 2**63 - 1
 LEFT_OUT = object()

@@ -18,6 +18,8 @@ from packaging.version import Version
 from allsource.node.compiled.building import MYPY_VERSION
 from tests.support.checkout import ROOT, Checkout
 
+pytestmark = pytest.mark.process
+
 INSTALL = [
     "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/runtime.lock",
     "-m pip install --quiet --no-deps --no-build-isolation -e ROOT",

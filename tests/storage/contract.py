@@ -537,7 +537,9 @@ class StorageContract:
 
     # -- all of it together
 
-    @pytest.mark.parametrize("seed", range(6))
+    @pytest.mark.parametrize(
+        "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))]
+    )
     def test_random_histories_equal_the_model(self, backend: Backend, seed: int) -> None:
         """To replay one seed: `pytest tests/storage -k 'random_histories and [SEED]'`."""
         RandomHistory(backend, seed).run(steps=120)

@@ -55,6 +55,7 @@ class TestMemoryRepository(RepositoryContract):
         return MemoryRepositoryBackend()
 
 
+@pytest.mark.long
 class TestRocksRepository(RepositoryContract):
     @pytest.fixture
     def backend(self, tmp_path: Path) -> RepositoryBackend:
@@ -110,6 +111,7 @@ else:
 """
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no processes are forked here")
 def test_opening_fails_where_rocksdb_cannot_run(tmp_path: Path) -> None:
     """In a forked child of a process that used RocksDB, it would wait for threads that do not exist."""
@@ -131,6 +133,7 @@ async def test_entering_an_open_repository_fails_and_leaves_it_usable() -> None:
         assert await events.count_streams() == 0
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no processes are forked here")
 def test_a_child_does_not_keep_its_parents_store_locked(tmp_path: Path) -> None:
     program = """

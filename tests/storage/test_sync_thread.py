@@ -88,6 +88,7 @@ async def test_a_stop_completes_earlier_sync_requests() -> None:
     SyncReports(disk).thread.stop()  # a thread that never started
 
 
+@pytest.mark.long
 async def test_a_stop_leaves_no_file_open() -> None:
     gc.collect()  # or a file of an earlier test may be closed meanwhile
     before = os.listdir("/dev/fd")
@@ -98,6 +99,7 @@ async def test_a_stop_leaves_no_file_open() -> None:
     assert os.listdir("/dev/fd") == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipes", [0, 1])
 async def test_a_store_that_cannot_create_pipes_leaves_nothing_open(tmp_path: Path, pipes: int) -> None:
     """A failed open must not leave the store locked."""

@@ -192,12 +192,14 @@ def test_the_context_is_empty_outside_a_trace() -> None:
         instrument(5)
 
 
+@pytest.mark.process
 def test_other_modules_do_not_import_telemetry() -> None:
     line = "import sys, allsource.client, allsource.typed; print('opentelemetry' in sys.modules)"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "False"
 
 
+@pytest.mark.process
 def test_a_missing_dependency_says_what_to_install() -> None:
     line = "import sys; sys.modules['opentelemetry'] = None; import allsource.telemetry"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=False)

@@ -185,6 +185,7 @@ async def test_a_fault_lasts_until_the_outermost_block_ends(
     assert (await client.read_stream("s", timeout_s=LONG_TIMEOUT_S)).current_version == 2
 
 
+@pytest.mark.process
 def test_the_plugin_in_a_project_of_its_own(tmp_path: Path) -> None:
     """Uses pytest-asyncio with its default settings."""
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["allsource.testing"]\n')

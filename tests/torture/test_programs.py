@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize("program", ["tests.torture", "tests.network", "tests.lifecycle"])
 def test_a_long_run_starts(program):

@@ -239,6 +239,7 @@ def test_a_value_that_cannot_be_compared_is_stored() -> None:
         assert types.to_value(types.to_event(Unlike(names))).names == names
 
 
+@pytest.mark.process
 def test_no_library_is_loaded_that_the_classes_do_not_need() -> None:
     line = "import sys, allsource.typed; print(*{name.partition('.')[0] for name in sys.modules})"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True)

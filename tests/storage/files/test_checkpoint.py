@@ -71,6 +71,7 @@ def check(path: Path, writing: Writing, at_least: int, at_most: int) -> int:
     return count
 
 
+@pytest.mark.long
 def test_a_checkpoint_under_load_is_a_prefix_with_all_earlier_writes(
     storage: RocksStorage, tmp_path: Path
 ) -> None:
@@ -503,6 +504,7 @@ POINTS = [
 ]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("point", POINTS, ids=lambda point: point[1])
 def test_kill_9_leaves_nothing_that_opens(tmp_path: Path, point: tuple[str, str, str]) -> None:
     store = tmp_path / "store"

@@ -132,6 +132,7 @@ def test_a_claimed_directory_is_in_use(tmp_path: Path) -> None:
     claim(tmp_path).release()
 
 
+@pytest.mark.process
 def test_the_lock_excludes_other_processes_until_its_holder_dies(tmp_path: Path) -> None:
     make(tmp_path)
     code = (

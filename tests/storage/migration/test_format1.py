@@ -25,6 +25,7 @@ def record(streams, *, kind=EVENTS, index=1, position=1, count=None, blob=None):
     return struct.pack(">I", zlib.crc32(body)) + body
 
 
+@pytest.mark.long
 def test_an_append_to_more_streams_than_format_2_allows_stays_one_entry():
     streams = [f"{{t}}{number}" for number in range(APPENDS_MAX + 1)]
     entry = decode_entry(LogConverter(0, for_cluster=False).convert(record(streams)).record)

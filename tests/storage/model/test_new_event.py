@@ -204,6 +204,7 @@ def _draw(to: Connection) -> None:
     to.send([new_event_id() for _ in range(300)])
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no processes are forked here")
 def test_no_two_processes_get_the_same_id() -> None:
     """Children are forked while the pool is half full, and the parent continues to use it."""

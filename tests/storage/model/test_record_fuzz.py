@@ -273,6 +273,7 @@ def _check_meaning(entry: Entry) -> None:
             assert max(mark.position, mark.generation) < 2**63
 
 
+@pytest.mark.long
 def test_any_record_round_trips_or_is_corrupt() -> None:
     random = Random(drawn_seed())
     valid = records(random)

@@ -25,6 +25,8 @@ from tests.storage.contract import PARTITIONS
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import open_rocks
 
+pytestmark = pytest.mark.long
+
 KEPT, LOST, LATE = (
     next(f"{name}-{i}" for i in range(100) if partition_of(f"{name}-{i}", PARTITIONS) == 2)
     for name in ("kept", "lost", "late")

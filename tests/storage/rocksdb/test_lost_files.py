@@ -25,6 +25,8 @@ from tests.storage.contract import PARTITIONS, check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import copy_while_open, logged_bytes, open_rocks, record_ends
 
+pytestmark = pytest.mark.process
+
 ROUNDS = 4
 STREAMS = [f"order-{number}" for number in range(3)]
 

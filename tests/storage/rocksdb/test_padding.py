@@ -29,6 +29,8 @@ from tests.support.rocksdb import (
     wal,
 )
 
+pytestmark = pytest.mark.long
+
 PAGE_BYTES = 4096
 
 

@@ -102,6 +102,7 @@ def test_a_background_purge_rewrites_nothing_for_a_small_removal(writer):
     assert files(writer) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [3000, LARGE])
 def test_disk_use_levels_off_with_background_purges(writer, monkeypatch, size):
     monkeypatch.setattr(purge, "REMOVED_BYTES_MIN", 1)

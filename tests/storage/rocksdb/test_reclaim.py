@@ -16,6 +16,8 @@ from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import copy_while_open, open_rocks, wait_until_idle
 
+pytestmark = pytest.mark.long
+
 SMALL_EVENT, LARGE_EVENT = 8, 9000
 
 

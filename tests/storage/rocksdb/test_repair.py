@@ -31,6 +31,8 @@ from tests.support.rocksdb import (
     with_a_damaged_block,
 )
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:

@@ -618,6 +618,7 @@ storage.close()
 """
 
 
+@pytest.mark.process
 def test_a_disk_that_fills_during_a_write_is_reported_and_loses_nothing(tmp_path: Path) -> None:
     first, write, sync = _run_full(tmp_path, "once")
     term, start = _run_full(tmp_path, "again")
@@ -628,6 +629,7 @@ def test_a_disk_that_fills_during_a_write_is_reported_and_loses_nothing(tmp_path
     assert start.startswith("DiskFull cannot use the data directory")
 
 
+@pytest.mark.process
 def test_a_disk_that_fills_during_a_meta_write_is_reported_too(tmp_path: Path) -> None:
     """RocksDB rejects all further writes, so a retryable error would make callers retry forever."""
     first, write, sync = _run_full(tmp_path, "named values")
@@ -648,6 +650,7 @@ def _run_full(directory: Path, time: str) -> list[str]:
 # -- corrupt blocks
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("met_by", ["read", "compaction"])
 def test_a_corrupt_block_affects_only_the_partitions_in_it(tmp_path: Path, met_by: str) -> None:
     """RocksDB rejects all writes once a compaction reads the block, which would crash the node
@@ -683,6 +686,7 @@ def test_a_corrupt_block_affects_only_the_partitions_in_it(tmp_path: Path, met_b
     storage.close()
 
 
+@pytest.mark.long
 def test_a_dropped_partition_frees_its_space(tmp_path: Path) -> None:
     storage, logs = open_rocks(tmp_path), [LogModel(p) for p in range(3)]
     for log in logs:
