@@ -7,7 +7,7 @@ import pytest
 
 from allsource.cli.transfer.csv_rows import as_json
 from allsource.client import InvalidRequest
-from tests.cli.test_cli_import import cli
+from tests.support.imports import cli
 
 __all__ = ["cli"]
 
