@@ -89,10 +89,10 @@ _settles = contexts._settles
 # -- grouping: each append of an entry is one of its own
 
 
-def _answer_neighbours(self: Proposed, most: int) -> Any:
+def _answer_neighbours(self: Proposed, count_max: int, history: int) -> Any:
     if not self._answered:
         self._contexts = self._contexts[1:] + self._contexts[:1]
-    return _answers(self, most)
+    return _answers(self, count_max, history)
 
 
 _answers = Proposed.answers
