@@ -238,8 +238,8 @@ class NodeStatus:
         commit = member.replica.commit_index(partition) if member is not None else 0
         return PartitionView(
             partition=partition,
-            owner=member.replica.leader_of(partition) if member is not None else None,
-            term=member.replica.term_of(partition) if member is not None else 0,
+            owner=member.core.leader_of(partition) if member is not None else None,
+            term=member.core.term_of(partition) if member is not None else 0,
             replicas=self._voters(partition, newest.nodes_of(partition)),
             wanted=newest.nodes_of(partition),
             commit_index=commit,
@@ -284,7 +284,7 @@ class NodeStatus:
                 faults.append(f"this node is catching up after its start: it lacks {behind} entries")
         faults += [
             f"partition {partition} is damaged here, and "
-            f"{'served by its peers' if replica.leader_of(partition) else 'nobody serves it'}: {found}"
+            f"{'served by its peers' if replica.core.leader_of(partition) else 'nobody serves it'}: {found}"
             for partition, found in sorted(member.damage.found.items())
         ]
         if member.scrub.unrepairable:
@@ -365,7 +365,7 @@ class NodeStatus:
         yield "moves", len(moves)
         yield (
             "moves_missing_entries",
-            sum(new.lacks or 0 for move in moves for new in move.catching_up),
+            sum(new.missing_entries or 0 for move in moves for new in move.catching_up),
         )
         yield "partitions_unavailable", len(self._unavailable(self._member()))
         for peer in sorted(node.id for node in newest.members if node.id != self._node_id):
@@ -403,7 +403,7 @@ class NodeStatus:
 
 def _is_led(member: ServingNode, partition: int) -> bool:
     """Whether the partition has a live leader, according to the local replica or else to heartbeats."""
-    leader, registry = member.replica.leader_of(partition), member.core.registry
+    leader, registry = member.core.leader_of(partition), member.core.registry
     if partition in member.core.groups:
         return leader is not None
     return registry.is_healthy(leader or "") or any(registry.leader_hints.of(partition))
@@ -419,7 +419,7 @@ def _move(move: Reassignment) -> MoveView:
         voters=tuple(dict.fromkeys(map(node_of, move.voters))),
         wanted=tuple(map(node_of, move.target)),
         catching_up=tuple(
-            CatchingUp(node=node_of(new.replica), missing_entries=new.lacks) for new in move.catching_up
+            CatchingUp(node=node_of(new.replica), missing_entries=new.missing_entries) for new in move.catching_up
         ),
     )
 

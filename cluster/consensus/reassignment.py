@@ -87,7 +87,7 @@ class LaggingReplica(NamedTuple):
     """A replica that should vote and does not yet."""
 
     replica: str
-    lacks: int | None
+    missing_entries: int | None
     """The number of the leader's entries that it lacks; None if it has not been heard from."""
 
 

@@ -40,7 +40,6 @@ from allsource.cluster.consensus.messages import (
 )
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.registry import NodeRegistry
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, DiskFull
@@ -153,11 +152,6 @@ class Replica:
         self.last_timestamp_us = core.last_timestamp_us
         self.propose: Callable[[int, Sequence[NewAppend], int], Entry] = core.propose
 
-    @property
-    def registry(self) -> NodeRegistry:
-        """This node's own view of the members."""
-        return self.core.registry
-
     # -- inputs
 
     def messages(self, peer: str, messages: list[Message]) -> None:
@@ -220,14 +214,6 @@ class Replica:
         """Whether this node has a readable replica of the partition. A non-voter may still be nearly
         empty."""
         return partition in self._applied and self.core.votes(partition)
-
-    def leader_of(self, partition: int) -> str | None:
-        """The partition's leader, as far as this node knows."""
-        return self.core.leader_of(partition)
-
-    def term_of(self, partition: int) -> int:
-        """The newest term of the partition that this node knows of."""
-        return self.core.term_of(partition)
 
     def quorum_is_up(self, partition: int) -> bool:
         """Whether a majority of the partition's replicas is not down, in this node's view."""

@@ -89,7 +89,7 @@ class ActivityRecorder:
 
     def heard(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat has passed the checks of consensus."""
-        if self._replica.registry.get_node(peer) is not None:
+        if self._replica.core.registry.get_node(peer) is not None:
             now = self._steady_us()
             self._failovers.heard(peer, now)
             self._lag.heard(peer, beat.groups, now)

@@ -275,7 +275,7 @@ class Cluster:
 
         def is_settled() -> bool:
             for partition in range(self.settings.partitions):
-                known = {member.replica.leader_of(partition) for member in self.members.values()}
+                known = {member.core.leader_of(partition) for member in self.members.values()}
                 owners = {member.core.registry.owner_of(partition) for member in self.members.values()}
                 if len(known) != 1 or None in known or known != owners:
                     return False

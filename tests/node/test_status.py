@@ -156,9 +156,7 @@ async def test_a_node_is_ready_once_it_has_caught_up(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(module, "BEHIND_MAX", 0)
     async with Cluster(3) as cluster:
         cluster.kill("n3")
-        await until(
-            lambda: "n3" not in {member.replica.leader_of(0) for member in cluster.members.values()}
-        )
+        await until(lambda: "n3" not in {member.core.leader_of(0) for member in cluster.members.values()})
         for _ in range(3):
             answer = await cluster.ask("n1", append((streams_in(0, 1)[0], events())), timeout_ms=60_000)
             assert isinstance(answer, AppendResult)

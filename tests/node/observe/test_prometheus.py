@@ -216,7 +216,7 @@ async def test_a_node_reports_its_partitions() -> None:
     async with Cluster(3) as cluster:
         leader = cluster.leader(0).core.node_id
         follower, other = sorted(set(cluster.members) - {leader})
-        await until(lambda: cluster.members[follower].replica.leader_of(0) == leader)
+        await until(lambda: cluster.members[follower].core.leader_of(0) == leader)
         for node in (leader, follower):
             found, group = scrape_member(cluster, node), cluster.members[node].core.groups[0]
             expected = {
