@@ -25,7 +25,7 @@ from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Pi
 from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.replica.member import ServingNode
-from allsource.node.requests.context import Reply, Source
+from allsource.node.requests.context import Reply, RequestSource
 from allsource.node.requests.internal import Submit
 from allsource.node.status import NodeStatus
 from allsource.storage.model.errors import NoOwner
@@ -84,7 +84,7 @@ class Participation:
                 )
             )
 
-    def on_drain(self, source: Source) -> None:
+    def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
         if self.member is not None:
             self.member.service.on_drain(source)

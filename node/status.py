@@ -419,7 +419,8 @@ def _move(move: Reassignment) -> MoveView:
         voters=tuple(dict.fromkeys(map(node_of, move.voters))),
         wanted=tuple(map(node_of, move.target)),
         catching_up=tuple(
-            CatchingUp(node=node_of(new.replica), missing_entries=new.missing_entries) for new in move.catching_up
+            CatchingUp(node=node_of(new.replica), missing_entries=new.missing_entries)
+            for new in move.catching_up
         ),
     )
 

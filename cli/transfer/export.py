@@ -45,7 +45,7 @@ from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
-from allsource.storage.model.partition import OWN, is_unlisted, tag_of
+from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.platform import IS_POSIX
@@ -405,7 +405,7 @@ class Export:
 def _is_system_event(event: Event) -> bool:
     """Whether the store wrote the event. A user without the role `ops` gets a placeholder for it."""
     stream = event.stream
-    if stream[:1] != OWN:
+    if stream[:1] != SYSTEM_PREFIX:
         return False
     is_placeholder = stream == HIDDEN_STREAM and not any(event.id)
     return is_placeholder or is_unlisted(stream) or is_group_event(stream, event.type)

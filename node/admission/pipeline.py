@@ -24,7 +24,7 @@ from allsource.node.admission.authorization import refusal
 from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
-from allsource.node.requests.context import Source
+from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import Submit
 from allsource.storage.model.append import deletion_in
 from allsource.storage.model.deletions import Deletion
@@ -80,7 +80,7 @@ class Admission:
         request: Request,
         timeout_ms: int,
         reply: Reply,
-        source: Source | None,
+        source: RequestSource | None,
     ) -> None:
         """Submit a client's request, or reject it. Either way, `reply` is called exactly once."""
         name = "" if user.is_superuser else user.name
@@ -136,7 +136,7 @@ class UserAdmission:
         request: Request,
         timeout_ms: int,
         reply: Reply,
-        source: Source | None = None,
+        source: RequestSource | None = None,
         check_again: Callable[[], None] = lambda: None,
     ) -> None:
         """Wait for a slot, and then `Admission.submit`. A request that will be denied does not wait.

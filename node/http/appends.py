@@ -33,7 +33,7 @@ from allsource.storage.model.append import (
     partition_of_append,
     too_many_bytes,
 )
-from allsource.storage.model.arguments import NUMBER_MAX, shown
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TooLarge
@@ -174,7 +174,7 @@ def _number(value: Any, key: str, default: int) -> int:
     if value is None:
         return default
     if type(value) is not int or not 0 <= value <= NUMBER_MAX:
-        raise InvalidRequest(f"{key}: must be a non-negative integer, not {shown(value)}")
+        raise InvalidRequest(f"{key}: must be a non-negative integer, not {describe_value(value)}")
     return value
 
 

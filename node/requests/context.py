@@ -47,7 +47,7 @@ _BUCKET_SHIFT = 14
 """Deadlines are grouped in buckets of 2**14 us (16 ms), and a bucket expires as a whole."""
 
 
-class Source(Protocol):
+class RequestSource(Protocol):
     """The connection that a request arrived on, as backpressure sees it."""
 
     @property
@@ -186,7 +186,7 @@ class RequestContext:
         forwarded: bool,
         reply: Reply | RequestInbox,
         min_index: int = 0,
-        source: Source | None = None,
+        source: RequestSource | None = None,
         passes_on: bool = False,
         user: str = "",
         request_id: int = 0,

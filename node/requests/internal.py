@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Iterable
 from typing import Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import AppendRequest, ReadRequest, Request, Result
-from allsource.node.requests.context import Reply, Source
+from allsource.node.requests.context import Reply, RequestSource
 from allsource.storage.model.errors import AllsourceError
 
 TIMEOUT_MS = 5_000
@@ -30,7 +30,7 @@ class Submit(Protocol):
         timeout_ms: int,
         forwarded: bool,
         reply: Reply,
-        source: Source | None = None,
+        source: RequestSource | None = None,
         user: str = "",
     ) -> None: ...
 

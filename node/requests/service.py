@@ -47,7 +47,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Deadlines, Reply, RequestContext, Source, respond
+from allsource.node.requests.context import Deadlines, Reply, RequestContext, RequestSource, respond
 from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.routing.forwarding import Forwarding
@@ -130,7 +130,7 @@ class Service:
         timeout_ms: int,
         forwarded: bool,
         reply: Reply,
-        source: Source | None = None,
+        source: RequestSource | None = None,
         is_system: bool = False,
         user: str = "",
     ) -> None:
@@ -151,7 +151,7 @@ class Service:
         forwarded: bool,
         reply: Reply | RequestInbox,
         request_id: int,
-        source: Source | None,
+        source: RequestSource | None,
         is_system: bool,
         user: str,
     ) -> None:
@@ -252,7 +252,7 @@ class Service:
             else:
                 self._instruments.refused(context.refuse(decision.error))
 
-    def on_drain(self, source: Source) -> None:
+    def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
         self._reads.on_drain(source)
 

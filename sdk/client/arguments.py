@@ -23,8 +23,8 @@ from allsource.cluster.protocol.requests import (
 from allsource.config import compat
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.arguments import (
+    describe_value,
     flag,
-    shown,
     text,
     whole_number,
 )
@@ -51,7 +51,9 @@ def seeds(addresses: str | Iterable[str]) -> list[Address]:
     """The addresses that the client dials first."""
     given = [addresses] if isinstance(addresses, str) else addresses
     if isinstance(given, bytes) or not isinstance(given, Iterable):
-        raise InvalidRequest(f'addresses must be "host:port", or several of them, not {shown(addresses)}')
+        raise InvalidRequest(
+            f'addresses must be "host:port", or several of them, not {describe_value(addresses)}'
+        )
     found = [read_address(address) for address in given]
     if not found:
         raise InvalidRequest("a client needs the address of at least one node, as host:port")
@@ -76,7 +78,9 @@ def tls_of(value: object) -> ssl.SSLContext | None:
     """Validate the TLS context, if there is one."""
     if value is None or isinstance(value, ssl.SSLContext):
         return value
-    raise InvalidRequest(f"tls must be an ssl.SSLContext (`tls_context` makes one), not {shown(value)}")
+    raise InvalidRequest(
+        f"tls must be an ssl.SSLContext (`tls_context` makes one), not {describe_value(value)}"
+    )
 
 
 def name_of(argument: str, value: object) -> str:
@@ -84,7 +88,8 @@ def name_of(argument: str, value: object) -> str:
     name = text(argument, value)
     if len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
         raise InvalidRequest(
-            f"{argument} has at most {NAME_CHARACTERS_MAX} printable characters, not {shown(value)}"
+            f"{argument} has at most {NAME_CHARACTERS_MAX} printable characters, not"
+            f" {describe_value(value)}"
         )
     return name
 

@@ -29,7 +29,7 @@ from allsource.config import compat
 from allsource.storage.concurrency.forwarding import Blocking, blocking, constructor, iterating, wrapping
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import Starter, greenlet_starter, in_own_thread
-from allsource.storage.model.arguments import is_async, shown
+from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
@@ -141,7 +141,8 @@ def _in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`."""
     if is_async(handler):
         raise InvalidRequest(
-            f"{shown(handler)} is an `async def`, which a blocking client does not run: make the handler a "
+            f"{describe_value(handler)} is an `async def`, which a blocking client does not run: make"
+            " the handler a "
             "plain function, or use `Client`"
         )
 

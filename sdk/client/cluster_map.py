@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import PARTITION_COUNT
 
@@ -77,7 +77,7 @@ def read_address(text: str) -> Address:
         return match[1] or match[2], int(match[3])
     raise InvalidRequest(
         "an address is host:port, with a node's native port, like 127.0.0.1:7101 or [::1]:7101,"
-        f" not {shown(text)}"
+        f" not {describe_value(text)}"
     )
 
 

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 from allsource.client.cluster_map import read_address
 from allsource.config.placeholders import variable_in
 from allsource.config.text_file import trimmed
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 
 SCHEME = "allsource"
@@ -126,4 +126,4 @@ def _seconds(text: str) -> float:
     try:
         return float(text)
     except ValueError:
-        raise InvalidRequest(f"timeout_s is a number of seconds, not {shown(text)}") from None
+        raise InvalidRequest(f"timeout_s is a number of seconds, not {describe_value(text)}") from None

@@ -21,7 +21,7 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.node.replica.member import ServingNode
-from allsource.node.requests.context import Reply, Source
+from allsource.node.requests.context import Reply, RequestSource
 from allsource.node.requests.internal import Submit
 from allsource.node.requests.service import partition_of_read
 from allsource.storage.model.chunks import unpack_chunks
@@ -37,10 +37,10 @@ class Unknown:
         self.stored = stored
         self._event_id = b""
         """The id of its first event; empty until the append has arrived."""
-        self._source: Source | None = None
+        self._source: RequestSource | None = None
         self._until_s = 0.0
 
-    def takes(self, event_id: bytes, source: Source | None, now_s: float, timeout_ms: int) -> bool:
+    def takes(self, event_id: bytes, source: RequestSource | None, now_s: float, timeout_ms: int) -> bool:
         """Whether this append is the one to leave unanswered. The first to arrive is.
 
         A client retries only on another connection. The same events on the same connection, or over HTTP,
@@ -110,7 +110,7 @@ class Faults:
         timeout_ms: int,
         forwarded: bool,
         reply: Reply,
-        source: Source | None = None,
+        source: RequestSource | None = None,
         **options: Any,
     ) -> None:
         """`Service.submit`, with the faults applied."""
@@ -158,13 +158,15 @@ class Faults:
 
         return later
 
-    def _fault_of(self, request: AppendRequest, source: Source | None, timeout_ms: int) -> Unknown | None:
+    def _fault_of(
+        self, request: AppendRequest, source: RequestSource | None, timeout_ms: int
+    ) -> Unknown | None:
         event_id = unpack_chunks(request.parts[0].chunks)[0][0]
         now_s = self._loop.time()
         faults = self._unknown
         return next((one for one in faults if one.takes(event_id, source, now_s, timeout_ms)), None)
 
-    def _swallowed(self, reply: Reply, timeout_ms: int, source: Source | None) -> Reply:
+    def _swallowed(self, reply: Reply, timeout_ms: int, source: RequestSource | None) -> Reply:
         """Drop the response. A native client times out by itself; an HTTP client gets the node's
         timeout."""
         if source is None:

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from allsource.storage.model.answers import AppendResult, StreamAppend
-from allsource.storage.model.arguments import is_async, shown
+from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, overtaken
 from allsource.storage.model.events import Event
@@ -25,7 +25,9 @@ def checked_base(events: Base) -> Base:
     """Return the store. Raises `InvalidRequest` unless it is a client or a repository."""
     if is_async(getattr(events, "read_stream", None)):  # a blocking store would append before failing
         return events
-    raise InvalidRequest(f"events must be a Client or an EventStreamRepository, not {shown(events)}")
+    raise InvalidRequest(
+        f"events must be a Client or an EventStreamRepository, not {describe_value(events)}"
+    )
 
 
 async def append(

@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgspec
 
-from allsource.storage.model.arguments import is_async, shown, whole_number
+from allsource.storage.model.arguments import describe_value, is_async, whole_number
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON, Event, NewEvent, check_event_type
 from allsource.storage.model.json_text import json_of
@@ -369,7 +369,7 @@ class EventTypes(Generic[V]):
     @staticmethod
     def _metadata(version: int, metadata: Mapping[str, Any] | None) -> bytes:
         if metadata is not None and not isinstance(metadata, Mapping):
-            raise InvalidRequest(f"metadata must be a dict, not {shown(metadata)}")
+            raise InvalidRequest(f"metadata must be a dict, not {describe_value(metadata)}")
         if metadata and SCHEMA_VERSION in metadata:
             raise InvalidRequest(
                 f"metadata must not hold {SCHEMA_VERSION!r}: it is set by the event's class"

@@ -78,8 +78,8 @@ from allsource.storage.model.pages import (
     read_from,
 )
 from allsource.storage.model.partition import (
-    OWN,
     POLICY_STREAM,
+    SYSTEM_PREFIX,
     EntityId,
     is_unlisted,
     partition_of,
@@ -286,7 +286,7 @@ class LogRepository(EventStreamRepository):
         storage, partition, most = self._storage, self._partition_of(read), read.limit
         found: list[Event] = []
         end, newest, dropped, position = self._end(partition), 0, 0, 0
-        hides_records = isinstance(read, ReadPartition) and not records and read.prefix[:1] != OWN
+        hides_records = isinstance(read, ReadPartition) and not records and read.prefix[:1] != SYSTEM_PREFIX
         try:
             while len(found) < most:
                 self._reader.last_positions[partition] = end.last_index, end.next_position - 1
@@ -486,4 +486,4 @@ def _reader_of(storage: Storage) -> LogReader:
 
 
 def _has_system_streams(page: PartitionPage) -> bool:
-    return OWN in {piece.stream[:1] for piece in page.slices}
+    return SYSTEM_PREFIX in {piece.stream[:1] for piece in page.slices}

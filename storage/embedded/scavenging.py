@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from allsource.storage.concurrency.background import keep_running
 from allsource.storage.model.answers import ScavengeResult as ScavengeResult
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.retention import Policies
 
@@ -60,7 +60,7 @@ class Scavenger:
         if type(window_s) not in (int, float) or not 0 <= window_s <= WINDOW_MAX_S:
             raise InvalidRequest(
                 f"deduplication_window_s must be a number of seconds from 0 to {WINDOW_MAX_S},"
-                f" not {shown(window_s)}"
+                f" not {describe_value(window_s)}"
             )
         self._scavenge = scavenge
         self._policies = policies

@@ -48,7 +48,7 @@ from allsource.storage.model.append import (
     partition_of_append,
     policy_request,
 )
-from allsource.storage.model.arguments import shown, text, whole_number
+from allsource.storage.model.arguments import describe_value, text, whole_number
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.entry import Mark
@@ -312,7 +312,7 @@ class EventStreamRepository(ABC):
         timestamp and now. A cluster requires the role `admin` for it.
         """
         if not isinstance(parts, Iterable):
-            raise InvalidRequest(f"parts must be a list of StreamAppend, not {shown(parts)}")
+            raise InvalidRequest(f"parts must be a list of StreamAppend, not {describe_value(parts)}")
         async with self._call(timeout_s, writes=True):
             return await self._append_parts("parts", list(parts), expected_tag, marks, timestamp)
 
@@ -345,13 +345,13 @@ class EventStreamRepository(ABC):
                 raise InvalidRequest("these streams are in different partitions", reason="cross_partition")
             partition = partition_of_tag(request.parts[0].stream, self.partition_count)
         # An embedded store has no system streams; `append_part` has warned about a reserved name.
-        checked = check_append(request, self._limits, own=True, events=events)
+        checked = check_append(request, self._limits, is_system=True, events=events)
         del events  # already packed; the garbage collector need not scan them during the sync
         if IN_BATCH_HANDLER.get() and request.parts:
 
             async def send(rest: AppendRequest) -> AppendResult:
                 return await self._append_and_notify(
-                    partition, rest, check_append(rest, self._limits, own=True)
+                    partition, rest, check_append(rest, self._limits, is_system=True)
                 )
 
             return await append_each_once(request, send, compress=self._compresses)
@@ -412,7 +412,7 @@ class EventStreamRepository(ABC):
     async def _append_own(self, request: AppendRequest) -> AppendResult:
         """Append to a system stream whose events give the scavenger work."""
         partition = partition_of_append(request, self.partition_count)
-        checked = check_append(request, _OWN_LIMITS, own=True)
+        checked = check_append(request, _OWN_LIMITS, is_system=True)
         appended = await self._append_and_notify(partition, request, checked)
         self._scavenger.start()
         return appended

@@ -39,7 +39,7 @@ import msgspec
 
 from allsource.config import compat
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.arguments import NUMBER_MAX, shown
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import (
     CheckedEvents,
@@ -212,7 +212,7 @@ def append_parts(argument: str, appends: Iterable[object], *, compress: bool = T
         if not isinstance(append, tuple | list) or len(append) != 3:
             raise InvalidRequest(
                 f"{argument}[{number}] must be a StreamAppend, or (stream, events, expected_version),"
-                f" not {shown(append)}"
+                f" not {describe_value(append)}"
             )
         packed.append(append_part(*append, compress=compress))
     return packed
@@ -224,7 +224,8 @@ def as_marks(marks: Iterable[object]) -> tuple[Mark, ...]:
     for number, mark in enumerate(marks):
         if not isinstance(mark, tuple | list) or len(mark) != 3:
             raise InvalidRequest(
-                f"marks[{number}] must be a Mark, or (name, position, generation), not {shown(mark)}"
+                f"marks[{number}] must be a Mark, or (name, position, generation), not"
+                f" {describe_value(mark)}"
             )
         moved.append(Mark(*mark))
     return tuple(moved)
@@ -327,15 +328,16 @@ def check_append(
     request: AppendRequest,
     limits: AppendLimits,
     *,
-    own: bool = False,
+    is_system: bool = False,
     events: Sequence[Sequence[PackedEvent]] | None = None,
 ) -> list[CheckedEvents]:
     """Validate a request, and return a summary of each part's events.
 
-    `own` allows reserved stream names. A caller that has just packed the events passes them as `events`, to
-    avoid unpacking. Raises `InvalidRequest` or `TooLarge`. `partition_of_append` checks the partition.
+    `is_system` allows reserved stream names. A caller that has just packed the events passes them as
+    `events`, to avoid unpacking. Raises `InvalidRequest` or `TooLarge`. `partition_of_append` checks the
+    partition.
     """
-    _check_outside(request, limits, own=own)
+    _check_outside(request, limits, is_system=is_system)
     parts, events_max, event_bytes_max = request.parts, limits.append_events_max, limits.event_bytes_max
     if events is None:
         checked = [
@@ -352,10 +354,10 @@ def check_append(
 
 
 def check_append_in_steps(
-    request: AppendRequest, limits: AppendLimits, *, own: bool = False
+    request: AppendRequest, limits: AppendLimits, *, is_system: bool = False
 ) -> Generator[None, None, list[CheckedEvents]]:
     """Like `check_append`, but yields after each chunk, for large appends."""
-    _check_outside(request, limits, own=own)
+    _check_outside(request, limits, is_system=is_system)
     events_max, event_bytes_max = limits.append_events_max, limits.event_bytes_max
     checked = []
     for part in request.parts:
@@ -365,7 +367,7 @@ def check_append_in_steps(
     return checked
 
 
-def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -> None:
+def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: bool) -> None:
     """Validate everything except the events."""
     size = 0
     parts: tuple[tuple[str, object, tuple[Chunk, ...]], ...] = request.parts
@@ -374,9 +376,9 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
         if type(expected) is not int or not EXISTS <= expected <= NUMBER_MAX:
             raise InvalidRequest(
                 'an expected version must be "any", "no_stream", "exists" or a version, not'
-                f" {shown(expected)}"
+                f" {describe_value(expected)}"
             )
-        if not own and stream[:1] == SYSTEM_PREFIX and deletion_in(request) is None:
+        if not is_system and stream[:1] == SYSTEM_PREFIX and deletion_in(request) is None:
             if stream == POLICY_STREAM:
                 policies_set_by(request)
             else:
@@ -410,7 +412,8 @@ def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
         for what, number in (("position", position), ("generation", generation)):
             if type(number) is not int or not 0 <= number <= NUMBER_MAX:
                 raise InvalidRequest(
-                    f"mark {name!r}: its {what} must be a non-negative integer, not {shown(number)}"
+                    f"mark {name!r}: its {what} must be a non-negative integer, not"
+                    f" {describe_value(number)}"
                 )
     if len({name for name, _, _ in marks}) != len(marks):
         raise InvalidRequest("an append can move each mark only once")
@@ -420,7 +423,7 @@ def check_expected_tag(request: AppendRequest) -> None:
     """Raise `InvalidRequest` unless `expected_tag` is valid for this append."""
     expected = _unchecked_tag(request)
     if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
-        raise InvalidRequest(f"expected_tag must be a non-negative integer, not {shown(expected)}")
+        raise InvalidRequest(f"expected_tag must be a non-negative integer, not {describe_value(expected)}")
     tags = {tag_of(part.stream) for part in request.parts}
     if len(tags) != 1 or "" in tags:
         raise InvalidRequest("expected_tag requires that all streams of the append have the same {tag}")
@@ -436,9 +439,9 @@ def too_many_marks(actual: int) -> TooLarge:
     return TooLarge(f"an append moves at most {MARKS_MAX} marks; split it", limit=MARKS_MAX, actual=actual)
 
 
-def too_many_bytes(most: int, actual: int) -> TooLarge:
+def too_many_bytes(limit: int, actual: int) -> TooLarge:
     """The error for an append that is larger than `append_bytes_max`."""
-    return TooLarge(f"an append has at most {most} bytes; split it", limit=most, actual=actual)
+    return TooLarge(f"an append has at most {limit} bytes; split it", limit=limit, actual=actual)
 
 
 # -- 2. and 3. is it a retry, and are the expectations met?
@@ -612,12 +615,12 @@ def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
 
 
 def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
-    found: dict[str, AppendedStream] = {}
+    by_stream: dict[str, AppendedStream] = {}
     for part in parts:
-        before = found.get(part.stream)
+        before = by_stream.get(part.stream)
         first = part.first_version if before is None else before.first_version
-        found[part.stream] = AppendedStream(part.stream, first, part.last_version)
-    return tuple(found.values())
+        by_stream[part.stream] = AppendedStream(part.stream, first, part.last_version)
+    return tuple(by_stream.values())
 
 
 def _last_tag_number(parts: Sequence[Part], count: int) -> int:
@@ -708,7 +711,7 @@ def _repeated(
             wanted[event[0]] = number, event
     if not wanted:
         return []
-    found: list[list[int]] = []
+    repeated: list[list[int]] = []
     position = stored.first_position
     for head, chunks in zip(stored.parts, content, strict=True):
         kept = unpack_chunks(chunks)
@@ -722,17 +725,17 @@ def _repeated(
             number, event = wanted[remnant[0]]
             if parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant):
                 tag_number = head.first_tag_number + at if head.first_tag_number else 0
-                found.append([number, head.first_version + at, position + at, tag_number])
+                repeated.append([number, head.first_version + at, position + at, tag_number])
         position += head.count
-    return found
+    return repeated
 
 
 def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:
     """The chunks of each stream, in order; a stream may have several parts."""
-    found: dict[str, list[Chunk]] = {}
+    by_stream: dict[str, list[Chunk]] = {}
     for stream, chunks in zip(streams, content, strict=True):
-        found.setdefault(stream, []).extend(chunks)
-    return found
+        by_stream.setdefault(stream, []).extend(chunks)
+    return by_stream
 
 
 def settles(error: AllsourceError, request: object) -> bool:

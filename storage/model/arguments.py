@@ -25,7 +25,7 @@ def whole_number(name: str, value: object, low: int = 1, high: int = NUMBER_MAX)
     """`value`, if it is a whole number from `low` to `high`."""
     if isinstance(value, int) and not isinstance(value, bool) and low <= value <= high:
         return value
-    raise InvalidRequest(f"{name} must be a whole number from {low} to {high}, not {shown(value)}")
+    raise InvalidRequest(f"{name} must be a whole number from {low} to {high}, not {describe_value(value)}")
 
 
 def is_deprecated_zero(value: object, form: str) -> bool:
@@ -33,25 +33,27 @@ def is_deprecated_zero(value: object, form: str) -> bool:
     return type(value) is int and value == 0 and compat.tolerates(form)
 
 
-def seconds(name: str, value: object, most: float) -> float:
-    """`value`, if it is a number of seconds above 0 and up to `most`."""
-    if isinstance(value, int | float) and not isinstance(value, bool) and 0 < value <= most:
+def seconds(name: str, value: object, maximum: float) -> float:
+    """`value`, if it is a number of seconds above 0 and up to `maximum`."""
+    if isinstance(value, int | float) and not isinstance(value, bool) and 0 < value <= maximum:
         return value
-    raise InvalidRequest(f"{name} must be more than 0 and at most {most:g} seconds, not {shown(value)}")
+    raise InvalidRequest(
+        f"{name} must be more than 0 and at most {maximum:g} seconds, not {describe_value(value)}"
+    )
 
 
 def flag(name: str, value: object) -> bool:
     """`value`, if it is True or False."""
     if isinstance(value, bool):
         return value
-    raise InvalidRequest(f"{name} must be True or False, not {shown(value)}")
+    raise InvalidRequest(f"{name} must be True or False, not {describe_value(value)}")
 
 
 def text(name: str, value: object) -> str:
     """`value`, if it is a string (of any length and content)."""
     if isinstance(value, str):
         return value
-    raise InvalidRequest(f"{name} must be a string, not {shown(value)}")
+    raise InvalidRequest(f"{name} must be a string, not {describe_value(value)}")
 
 
 def is_async(function: object) -> bool:
@@ -61,7 +63,7 @@ def is_async(function: object) -> bool:
     )
 
 
-def shown(value: object) -> str:
+def describe_value(value: object) -> str:
     """Format any value briefly for an error message, with its type where that matters."""
     if isinstance(value, int) and abs(value) > 10**40:
         return f"a number of {math.ceil(value.bit_length() * math.log10(2))} digits"

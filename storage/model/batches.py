@@ -14,7 +14,7 @@ from itertools import chain, compress, islice, repeat
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar, overload
 from uuid import UUID
 
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.chunks import PackedEvent
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import (
@@ -289,7 +289,9 @@ def _column(name: str, given: Any, count: int | None = None) -> tuple[Any, ...]:
             or hasattr(given, "keys")
             or not isinstance(given, Iterable)
         ):
-            raise InvalidRequest(f"{name} must be a list with a value for each event, not {shown(given)}")
+            raise InvalidRequest(
+                f"{name} must be a list with a value for each event, not {describe_value(given)}"
+            )
         if count is not None:
             given = islice(given, count + 1)
     column = tuple(given)
@@ -349,14 +351,15 @@ def _type(value: Any, name: str) -> str:
     try:
         check_event_type(value)
     except InvalidRequest as error:
-        raise InvalidRequest(f"{name} is {shown(value)}: {error.message}") from None
+        raise InvalidRequest(f"{name} is {describe_value(value)}: {error.message}") from None
     return str.__str__(value)  # the plain string in an enum member
 
 
 def _data(value: object, name: str) -> bytes:
     if not isinstance(value, _Bytes):
         raise InvalidRequest(
-            f"{name} must be bytes, not {shown(value)}; encode JSON text, or pass values to EventBatch.json"
+            f"{name} must be bytes, not {describe_value(value)}; encode JSON text, or pass values to"
+            " EventBatch.json"
         )
     return bytes(value)
 
@@ -371,12 +374,12 @@ def _json_metadata(value: object, name: str) -> bytes:
 
 def _encoding(value: object, name: str) -> int:
     if type(value) is not int or value not in (JSON, BINARY):
-        raise InvalidRequest(f"{name} must be JSON (0) or BINARY (1), not {shown(value)}")
+        raise InvalidRequest(f"{name} must be JSON (0) or BINARY (1), not {describe_value(value)}")
     return value
 
 
 def _id(value: object, name: str) -> bytes:
     raw = value.bytes if isinstance(value, UUID) else bytes(value) if isinstance(value, _Bytes) else b""
     if len(raw) != 16:
-        raise InvalidRequest(f"{name} must be a uuid.UUID or its 16 bytes, not {shown(value)}")
+        raise InvalidRequest(f"{name} must be a uuid.UUID or its 16 bytes, not {describe_value(value)}")
     return raw

@@ -27,7 +27,7 @@ from typing import Annotated, Literal, Protocol
 import msgspec
 
 from allsource.storage.model.answers import Removals, StreamInfo, with_removals
-from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value, flag, whole_number
 from allsource.storage.model.chunks import PLAIN, ZSTD, Chunk, pack_chunks, unpack_chunk
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, StreamDeleted, TooLarge
@@ -185,7 +185,7 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
         ranges = ((whole_number("a version", versions[0]), whole_number("a version", versions[-1])),)
     elif versions is not None:
         if isinstance(versions, str | bytes) or not isinstance(versions, Iterable):
-            raise InvalidRequest(f"versions must be a list of versions, not {shown(versions)}")
+            raise InvalidRequest(f"versions must be a list of versions, not {describe_value(versions)}")
         ranges = merged((whole_number("a version", version),) * 2 for version in versions)
         if not ranges:
             raise InvalidRequest("versions is empty; omit it to erase all events of the stream")

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Self, TypeAlias
 from uuid import UUID
 
 from allsource.config import compat
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.json_text import check_json, json_of
 from allsource.storage.model.packing import new_tuple
@@ -101,13 +101,15 @@ class NewEvent(_Fields):
         if type.__class__ is not str or type not in _good_types:
             check_event_type(type)
         if data.__class__ is not bytes:
-            raise InvalidRequest(f"data must be bytes, not {shown(data)}; NewEvent.json takes values")
+            raise InvalidRequest(
+                f"data must be bytes, not {describe_value(data)}; NewEvent.json takes values"
+            )
         if metadata.__class__ is not bytes:
             raise InvalidRequest(
-                f"metadata must be bytes, not {shown(metadata)}; NewEvent.json takes values"
+                f"metadata must be bytes, not {describe_value(metadata)}; NewEvent.json takes values"
             )
         if encoding.__class__ is not int or encoding not in (JSON, BINARY):
-            raise InvalidRequest(f"encoding must be JSON (0) or BINARY (1), not {shown(encoding)}")
+            raise InvalidRequest(f"encoding must be JSON (0) or BINARY (1), not {describe_value(encoding)}")
         if id is None:
             id = new_event_id()
         else:
@@ -156,7 +158,7 @@ def _made(type: str, data: bytes, metadata: bytes, encoding: int, id: bytes) -> 
 
 def _check_id(value: object) -> None:
     if type(value) is not bytes or len(value) != 16:
-        raise InvalidRequest(f"id must be a uuid.UUID's 16 bytes, not {shown(value)}")
+        raise InvalidRequest(f"id must be a uuid.UUID's 16 bytes, not {describe_value(value)}")
 
 
 class Event(NamedTuple):
@@ -240,11 +242,13 @@ def as_events(events: Events) -> Sequence[NewEvent]:
         return (events,)
     if not isinstance(events, Sequence) or isinstance(events, str | bytes | bytearray | memoryview):
         raise InvalidRequest(
-            f"events must be a NewEvent or a list of them, not {shown(events)}; {_MAKE_ONE}"
+            f"events must be a NewEvent or a list of them, not {describe_value(events)}; {_MAKE_ONE}"
         )
     for number, event in enumerate(events):
         if not isinstance(event, NewEvent):
-            raise InvalidRequest(f"events[{number}] must be a NewEvent, not {shown(event)}; {_MAKE_ONE}")
+            raise InvalidRequest(
+                f"events[{number}] must be a NewEvent, not {describe_value(event)}; {_MAKE_ONE}"
+            )
     if not events:
         raise InvalidRequest("events is empty: an append needs at least one event for each stream")
     return events if isinstance(events, list | tuple) else list(events)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from allsource.storage.model.arguments import NUMBER_MAX, shown
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.errors import InvalidRequest
 
 ANY = -1
@@ -39,7 +39,8 @@ def parse_expected(value: object) -> ExpectedVersion:
     if isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= VERSION_MAX:
         return value
     raise InvalidRequest(
-        f'expected_version must be "any", "no_stream", "exists" or a version from 0, not {shown(value)}'
+        'expected_version must be "any", "no_stream", "exists" or a version from 0, not'
+        f" {describe_value(value)}"
     )
 
 

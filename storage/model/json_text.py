@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from allsource.config import compat
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 
 _AROUND_SHOWN = 30
@@ -119,7 +119,9 @@ def _check_keys(value: Any, what: str) -> None:
         if isinstance(inside, dict):
             for key in inside:
                 if type(key) is not str and not isinstance(key, str):
-                    raise InvalidRequest(f"{what} is not JSON: a key must be a string, not {shown(key)}")
+                    raise InvalidRequest(
+                        f"{what} is not JSON: a key must be a string, not {describe_value(key)}"
+                    )
             inside = inside.values()
         for one in inside:
             if isinstance(one, _CONTAINERS):
@@ -231,7 +233,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
         [(twice, _)] = Counter(key for key, _ in pairs).most_common(1)
-        raise ValueError(f"the key {shown(twice)} appears twice in one object")
+        raise ValueError(f"the key {describe_value(twice)} appears twice in one object")
     return found
 
 

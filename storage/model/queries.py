@@ -19,7 +19,14 @@ from allsource.storage.model.append import (
     check_expected_tag,
     check_marks,
 )
-from allsource.storage.model.arguments import flag, is_deprecated_zero, seconds, shown, text, whole_number
+from allsource.storage.model.arguments import (
+    describe_value,
+    flag,
+    is_deprecated_zero,
+    seconds,
+    text,
+    whole_number,
+)
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import ANY
@@ -44,7 +51,7 @@ _NO_TYPES = ()
 def packed_parts(argument: str, parts: Iterable[object], *, compress: bool) -> tuple[AppendPart, ...]:
     """The events for several streams, packed. `argument` is the caller's name for `parts`."""
     if isinstance(parts, str | bytes) or not isinstance(parts, Iterable):
-        raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {shown(parts)}")
+        raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(parts)}")
     return tuple(append_parts(argument, parts, compress=compress))
 
 
@@ -80,7 +87,7 @@ def marks_alone(partition: int, marks: Iterable[tuple[str, int, int]], partition
 def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:
     """The marks that an append moves."""
     if isinstance(marks, str | bytes) or not isinstance(marks, Iterable):
-        raise InvalidRequest(f"marks must be a list of Mark, not {shown(marks)}")
+        raise InvalidRequest(f"marks must be a list of Mark, not {describe_value(marks)}")
     moved = as_marks(marks)
     check_marks(moved)
     return moved
@@ -212,7 +219,7 @@ def partition_numbers(partitions: Iterable[int] | None) -> list[int] | None:
     if partitions is None:
         return None
     if isinstance(partitions, str | bytes) or not isinstance(partitions, Iterable):
-        raise InvalidRequest(f"partitions must be partition numbers, not {shown(partitions)}")
+        raise InvalidRequest(f"partitions must be partition numbers, not {describe_value(partitions)}")
     return [whole_number("partitions", partition, 0) for partition in partitions]
 
 
@@ -235,7 +242,9 @@ def is_local(consistency: Consistency) -> bool:
     """Whether any replica may serve the read."""
     if isinstance(consistency, str) and consistency in ("linearizable", "local"):
         return consistency == "local"
-    raise InvalidRequest(f'consistency must be "linearizable" or "local", not {shown(consistency)}')
+    raise InvalidRequest(
+        f'consistency must be "linearizable" or "local", not {describe_value(consistency)}'
+    )
 
 
 def _start(name: str, value: int) -> int:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value, flag, whole_number
 from allsource.storage.model.chunks import PLAIN, Chunk, pack_chunks, unpack_chunk
 from allsource.storage.model.errors import Corrupt, InvalidRequest, WrongExpectedVersion
 from allsource.storage.model.events import JSON, Event
@@ -105,7 +105,7 @@ def _amount(name: str, value: object, units: Mapping[str, int], example: str) ->
     if not 0 < amount <= NUMBER_MAX:
         raise InvalidRequest(
             f'{name} must be a positive number with a unit ({", ".join(units)}), such as "{example}",'
-            f" not {shown(value)}"
+            f" not {describe_value(value)}"
         )
     return amount
 
@@ -119,7 +119,7 @@ def _written_age(age: timedelta) -> str:
 def policies_of(given: object) -> Policies:
     """Validate a list of policies or of their JSON objects. Raises `InvalidRequest`."""
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
-        raise InvalidRequest(f"policies must be a list of policies, not {shown(given)}")
+        raise InvalidRequest(f"policies must be a list of policies, not {describe_value(given)}")
     found: dict[str, RetentionPolicy] = {}
     for number, one in enumerate(given):
         if number == POLICIES_MAX:
@@ -136,10 +136,10 @@ def policies_of(given: object) -> Policies:
 
 def _policy_of(given: object) -> RetentionPolicy:
     if not isinstance(given, Mapping):
-        raise InvalidRequest(f"a policy must be an object, not {shown(given)}")
+        raise InvalidRequest(f"a policy must be an object, not {describe_value(given)}")
     for name in given:
         if name not in _FIELDS:
-            raise InvalidRequest(f"unknown field {shown(name)}; a policy has {', '.join(_FIELDS)}")
+            raise InvalidRequest(f"unknown field {describe_value(name)}; a policy has {', '.join(_FIELDS)}")
     if "prefix" not in given:
         raise InvalidRequest('prefix is missing; use "" for all streams')
     return RetentionPolicy(**given)

@@ -20,13 +20,13 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import msgpack
 
-from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value, flag, whole_number
 from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, check_event_type
 from allsource.storage.model.history import FOUNDED, HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
 from allsource.storage.model.notices import Notice, is_record
 from allsource.storage.model.partition import (
-    OWN,
+    SYSTEM_PREFIX,
     check_beginning,
     check_stream_id,
     check_tag,
@@ -93,7 +93,7 @@ class Selection(NamedTuple):
     @property
     def hides_records(self) -> bool:
         """Whether its sources can hold deletion records that the subscriber did not ask for."""
-        return not (self.notices or self.stream or self.tag or self.prefix[:1] == OWN)
+        return not (self.notices or self.stream or self.tag or self.prefix[:1] == SYSTEM_PREFIX)
 
     def matches(self, event: Event) -> bool:
         """Whether an event of its sources is wanted."""
@@ -151,7 +151,7 @@ def types_of(name: str, types: Types, most: int | None = TYPES_MAX) -> tuple[str
     if types is None:
         return ()
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
-        raise InvalidRequest(f"{name} must be a list of event types, not {shown(types)}")
+        raise InvalidRequest(f"{name} must be a list of event types, not {describe_value(types)}")
     found = tuple(dict.fromkeys(types))
     for one in found:
         check_event_type(one)
@@ -278,7 +278,7 @@ def read_cursor_and_lineages(
     version, kind, scope, numbers, histories = _fields(text)
     if (kind, scope) != _scope(sources) or len(numbers) != len(sources):
         raise InvalidRequest(
-            f"the cursor {shown(text)} belongs to another subscription: a different stream, tag or"
+            f"the cursor {describe_value(text)} belongs to another subscription: a different stream, tag or"
             " partition, or a cluster with a different number of partitions"
         )
     cause = FOUNDED if version == _FOUNDING_HISTORY else ""
@@ -328,4 +328,4 @@ def _scope(sources: Sequence[EventSource]) -> tuple[int, int]:
 
 
 def _no_cursor(text: object) -> InvalidRequest:
-    return InvalidRequest(f"{shown(text)} is not a cursor that a subscription gave")
+    return InvalidRequest(f"{describe_value(text)} is not a cursor that a subscription gave")

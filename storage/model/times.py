@@ -6,7 +6,7 @@ import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -49,7 +49,7 @@ def as_datetime(microseconds: int) -> datetime:
 def as_microseconds(moment: datetime) -> int:
     """A time as whole microseconds since 1970; raises `InvalidRequest` if it has no time zone."""
     if not isinstance(moment, datetime):
-        raise InvalidRequest(f"a time must be a datetime, not {shown(moment)}")
+        raise InvalidRequest(f"a time must be a datetime, not {describe_value(moment)}")
     if moment.tzinfo is None:
         raise InvalidRequest("a time needs its time zone, for example datetime.now(UTC)")
     return (moment - _EPOCH) // _MICROSECOND

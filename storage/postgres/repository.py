@@ -44,9 +44,9 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     DELETIONS,
-    OWN,
     PARTITION_COUNT,
     POLICY_STREAM,
+    SYSTEM_PREFIX,
     EntityId,
     partition_of,
 )
@@ -262,7 +262,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             where.period(column, read.since_us, read.until_us)
             if read.prefix:
                 where.add("starts_with(stream_id, {})", read.prefix)
-            if not records and read.prefix[:1] != OWN:
+            if not records and read.prefix[:1] != SYSTEM_PREFIX:
                 where.require(_IS_LISTED)
         if read.not_types:
             where.add("event_type <> ALL ({}::text[])", list(read.not_types))
@@ -321,7 +321,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
         where, order = _Where(IS_LIVE), "stream_id"
-        if wanted.prefix[:1] != OWN:
+        if wanted.prefix[:1] != SYSTEM_PREFIX:
             where.require(_IS_LISTED)
         if wanted.partition is not None:
             where.add("partition_id = ANY (ARRAY[{}::integer])", wanted.partition)

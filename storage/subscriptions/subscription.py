@@ -26,7 +26,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
 
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -171,7 +171,7 @@ class Subscription:
         """Start after the cursor `after`, or else at `start`. `page` is the number of events per request.
         Raises `InvalidRequest`."""
         if not isinstance(after, str):
-            raise InvalidRequest(f"after must be a cursor, which is a string, not {shown(after)}")
+            raise InvalidRequest(f"after must be a cursor, which is a string, not {describe_value(after)}")
         check_start(start)
         check_on_deleted(on_deleted)
         if after and start != "beginning":
@@ -494,13 +494,13 @@ def check_start(start: object) -> None:
     if isinstance(start, datetime):
         as_microseconds(start)
     elif start not in ("beginning", "end"):
-        raise InvalidRequest(f'start must be "beginning", "end" or a datetime, not {shown(start)}')
+        raise InvalidRequest(f'start must be "beginning", "end" or a datetime, not {describe_value(start)}')
 
 
 def check_on_deleted(on_deleted: object) -> None:
     """Raise `InvalidRequest` unless `on_deleted` is one of its two values."""
     if on_deleted not in ("skip", "raise"):
-        raise InvalidRequest(f'on_deleted must be "skip" or "raise", not {shown(on_deleted)}')
+        raise InvalidRequest(f'on_deleted must be "skip" or "raise", not {describe_value(on_deleted)}')
 
 
 async def first_of(feed: Feed, source: EventSource, start: Start) -> int:

@@ -44,7 +44,7 @@ from allsource.config.schema import Limits
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import Source
+from allsource.node.requests.context import RequestSource
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Reads
@@ -190,7 +190,7 @@ class NodeCode(RequestHandler):
         self,
         request: Request,
         timeout_ms: int,
-        source: Source | None,
+        source: RequestSource | None,
         reply: Callable[[Result | AllsourceError | None], None],
     ) -> None:
         """Accept a client request. `reply` is called with None if the process dies."""
@@ -200,7 +200,7 @@ class NodeCode(RequestHandler):
         """Whether reads of the partition are served here."""
         return self._shell.replica.hosts(partition)
 
-    def left(self, source: Source) -> None:
+    def left(self, source: RequestSource) -> None:
         """The caller has disconnected."""
         self._real.on_drain(source)
 
@@ -218,7 +218,7 @@ class NodeCode(RequestHandler):
         reply: Callable[[Result | AllsourceError], None],
         lost: Callable[[], None],
         timeout_ms: int,
-        source: Source | None,
+        source: RequestSource | None,
     ) -> None:
         self._asked += 1
         number = self._asked

@@ -15,7 +15,7 @@ import msgspec
 from allsource.node.http.appends import UUID_FORM
 from allsource.node.http.rawjson import OPEN_KEYS_MAX
 from allsource.node.http.schemas import BASE64, EVENT_TYPE, Schema
-from allsource.storage.model.arguments import shown
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 
 Attribute: TypeAlias = str | int | bool
@@ -100,7 +100,7 @@ def check_attributes(attributes: Mapping[str, Any], where: str) -> None:
             )
     if attributes["specversion"] != SPECVERSION:
         raise InvalidRequest(
-            f'{where}specversion: must be "{SPECVERSION}", not {shown(attributes["specversion"])}'
+            f'{where}specversion: must be "{SPECVERSION}", not {describe_value(attributes["specversion"])}'
         )
     for name, value in attributes.items():
         if not _NAME.fullmatch(name) or name == NO_DATA:
@@ -111,13 +111,14 @@ def check_attributes(attributes: Mapping[str, Any], where: str) -> None:
         if not _is_value(value):
             raise InvalidRequest(
                 f"{where}{name}: an attribute must be a string without control characters, true, false, "
-                f"or a 32-bit integer, not {shown(value)}"
+                f"or a 32-bit integer, not {describe_value(value)}"
             )
         if name in _TEXTS and (not isinstance(value, str) or not value):
-            raise InvalidRequest(f"{where}{name}: must be a non-empty string, not {shown(value)}")
+            raise InvalidRequest(f"{where}{name}: must be a non-empty string, not {describe_value(value)}")
     if "time" in attributes and not is_time(attributes["time"]):
         raise InvalidRequest(
-            f"{where}time: must be like 2026-01-31T12:00:00Z (RFC 3339), not {shown(attributes['time'])}"
+            f"{where}time: must be like 2026-01-31T12:00:00Z (RFC 3339), not"
+            f" {describe_value(attributes['time'])}"
         )
 
 

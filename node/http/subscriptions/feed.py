@@ -25,7 +25,7 @@ from allsource.node.admission.pipeline import Service as Submitter
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
-from allsource.node.requests.context import Source
+from allsource.node.requests.context import RequestSource
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
@@ -46,13 +46,13 @@ class Service(Submitter, Protocol):
     """What the feed needs from the node."""
 
     @property
-    def on_drain(self) -> Callable[[Source], None]: ...
+    def on_drain(self) -> Callable[[RequestSource], None]: ...
 
 
 class ServiceFeed(ClusterFeed):
     """A `storage.subscriptions.Feed` over the service.
 
-    The feed is the `Source` of its reads, so its long polls end when the client disconnects.
+    The feed is the `RequestSource` of its reads, so its long polls end when the client disconnects.
     """
 
     def __init__(

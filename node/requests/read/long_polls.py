@@ -20,7 +20,7 @@ from collections.abc import Callable, Container, Iterable
 from typing import TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
-from allsource.node.requests.context import Consensus, RequestContext, Source
+from allsource.node.requests.context import Consensus, RequestContext, RequestSource
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
 from allsource.storage.model.partition import DELETIONS, tag_of
@@ -126,7 +126,7 @@ class LongPolls:
         self._partitions: dict[int, _PolledPartition] = {}
         self._due: dict[int, dict[RequestContext, None]] = {}
         """The waiters by the time at which they return even without events, in units of `TICK_US`."""
-        self._of_source: dict[Source, dict[RequestContext, None]] = {}
+        self._of_source: dict[RequestSource, dict[RequestContext, None]] = {}
         self._stale: set[int] = set()
         """Partitions whose waiters were failed. A partition stays here until this replica has caught up."""
         self._tick = 0
@@ -207,7 +207,7 @@ class LongPolls:
         for partition in list(self._partitions):
             self._fail_waiters(partition, ShuttingDown("this node is shutting down; ask another one"))
 
-    def forget(self, source: Source) -> None:
+    def forget(self, source: RequestSource) -> None:
         """Drop the long polls of a closed connection."""
         for context in list(self._of_source.get(source, ())):
             self._remove_waiter(context)

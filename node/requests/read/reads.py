@@ -45,7 +45,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.cluster.protocol.subscriptions import Page, newest_of
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
-from allsource.node.requests.context import Consensus, RequestContext, Source, Stage
+from allsource.node.requests.context import Consensus, RequestContext, RequestSource, Stage
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
 from allsource.node.requests.read.pages import Found, Pages
@@ -125,7 +125,7 @@ class Reads:
         self.groups = groups
         self._retry = retry
         self._scheduler = scheduler
-        self._queues: dict[Source | str, _ReadQueue] = {}
+        self._queues: dict[RequestSource | str, _ReadQueue] = {}
         """One queue per connection, or per user for callers with one request at a time (HTTP)."""
         self._ready_count = 0
         self._waiting: dict[int, list[_WaitingRead]] = {}
@@ -230,7 +230,7 @@ class Reads:
         self._ready_count += 1
         self._scheduler.add(queue, queue.user)
 
-    def on_drain(self, source: Source) -> None:
+    def on_drain(self, source: RequestSource) -> None:
         """Handle a connection that can accept responses again, or has closed."""
         if source.closing:
             self.long_polls.forget(source)
@@ -347,7 +347,7 @@ class _ReadQueue:
 
     __slots__ = ("_reads", "contexts", "source", "user")
 
-    def __init__(self, reads: Reads, source: Source | None, user: str) -> None:
+    def __init__(self, reads: Reads, source: RequestSource | None, user: str) -> None:
         self._reads = reads
         self.source = source
         self.user = user

@@ -205,9 +205,12 @@ class Batcher:
     def _check_some(self, context: RequestContext) -> None:
         """Validate a large append for one time slice."""
         if self._checking is None or self._checking[0] is not context:
-            request, own = context.request, self._allows_reserved or context.partition == self._control
+            request, is_system = (
+                context.request,
+                self._allows_reserved or context.partition == self._control,
+            )
             assert isinstance(request, AppendRequest)
-            self._checking = context, check_append_in_steps(request, self._limits, own=own)
+            self._checking = context, check_append_in_steps(request, self._limits, is_system=is_system)
         steps, end = self._checking[1], self._now_us() + SHARED_RUN_US
         try:
             while self._now_us() < end:
@@ -253,8 +256,8 @@ class Batcher:
         checked = context.checked
         try:
             if checked is None:
-                own = self._allows_reserved or partition == self._control
-                checked = check_append(request, self._limits, own=own)
+                is_system = self._allows_reserved or partition == self._control
+                checked = check_append(request, self._limits, is_system=is_system)
         except Exception as error:
             self._refuse_unchecked(context, error)
             return

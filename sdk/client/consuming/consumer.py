@@ -24,7 +24,7 @@ from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access, Store
 from allsource.client.errors import ClientClosed
 from allsource.cluster.protocol.requests import MemberShare
-from allsource.storage.model.arguments import NUMBER_MAX, is_async, shown
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (
     EventsDeleted,
     InvalidRequest,
@@ -168,7 +168,8 @@ class Consumer(Generic[_H]):
         """Raises `InvalidRequest` unless the handler is an `async def`."""
         if not is_async(handler):
             raise InvalidRequest(
-                f"{shown(handler)} is not an `async def`: make it one, or use `BlockingClient`, which "
+                f"{describe_value(handler)} is not an `async def`: make it one, or use"
+                " `BlockingClient`, which "
                 "takes plain functions"
             )
         self.handler = handler

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
-from allsource.storage.model.arguments import seconds, shown, whole_number
+from allsource.storage.model.arguments import describe_value, seconds, whole_number
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -123,9 +123,9 @@ class Options(NamedTuple):
         whole_number("prefetch_bytes", self.prefetch_bytes)
         whole_number("batch", self.batch, 0, BATCH_MAX)
         if self.poison not in ("stop", "park"):
-            raise InvalidRequest(f'poison must be "stop" or "park", not {shown(self.poison)}')
+            raise InvalidRequest(f'poison must be "stop" or "park", not {describe_value(self.poison)}')
         if not isinstance(self.retry, Backoff):
-            raise InvalidRequest(f"retry must be a Backoff, not {shown(self.retry)}")
+            raise InvalidRequest(f"retry must be a Backoff, not {describe_value(self.retry)}")
         whole_number("retry.attempts", self.retry.attempts)
         seconds("retry.first_s", self.retry.first_s, 3600)
         seconds("retry.most_s", self.retry.most_s, 86_400)
