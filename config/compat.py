@@ -294,6 +294,7 @@ FORMS: dict[str, Form] = {
     "expected": Form("`append(expected=...)`", "`expected_version=...`"),
     "from_zero": Form("`from_version=0` or `from_position=0`", "`None`, or no argument"),
     "limit_zero": Form("`limit=0` for all events or streams of a repository", "`limit=None`"),
+    "any_tag": Form("`expected_tag=-1` for no check in a repository", "`None`, or no argument"),
     "route_read": Form("`RequestRouter.route_read`", "`route` or `route_local`"),
     "yields": Form("`yields` of `Node` and `NodeRegistry`, or `set_node_yields`", "`readiness`"),
     "page_chunks": Form("`PartitionPage.chunks`", "`runs`"),

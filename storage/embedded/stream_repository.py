@@ -324,6 +324,8 @@ class EventStreamRepository(ABC):
         marks: Iterable[tuple[str, int, int]],
         timestamp: datetime | None = None,
     ) -> AppendResult:
+        if expected_tag == ANY and compat.tolerates("any_tag"):
+            expected_tag = None
         packed = queries.packed_parts(argument, parts, compress=self._compresses)
         request = queries.with_timestamp(queries.append_of(packed, expected_tag, marks), timestamp)
         return await self._append_checked(request, [rows_of(events) for _, events, _ in parts])

@@ -181,6 +181,14 @@ async def test_a_repository_reads_from_zero_and_with_limit_zero(backend, tmp_pat
             await store.read_stream("s", limit=0)
 
 
+async def test_a_repository_takes_minus_one_for_any_tag_number():
+    async with open_repository("memory://") as store:
+        await store.append("{t}s", three())
+        with pytest.warns(DeprecationWarning, match="expected_tag=-1"):
+            await store.append("{t}s", three(), expected_tag=-1)
+        assert len(await store.read_tag("t")) == 6
+
+
 # -- the client and the command
 
 
