@@ -81,6 +81,7 @@ async def test_a_batch_handler_takes_lists_of_values(allsource_node: MemoryNode)
     assert (parked.stream, "not a valid OrderPaid" in parked.error) == ("{t}b", True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"batch": 10}])
 def test_a_handler_takes_notices(allsource_node: MemoryNode, options: dict[str, Any]) -> None:
     types = order_types()
