@@ -14,11 +14,10 @@ In reading order:
   candidacy        election timeouts
   quorum           majorities, joint quorums and vote counting
   leadership       leader state: the commit rule, CheckQuorum, leadership transfer
-  progress         the leader's view of one follower, with its window of messages in flight
+  progress         flow control: the leader's view of one follower, and the node's send budget
   multiraft        all groups of a node, with the failure detector and the registry
   syncs            holds back messages until the writes that they depend on are synced
   reads            linearizable reads (ReadIndex)
-  flow             the node's send budget
   link_health      whether messages reach each peer
   validation       checks on messages from peers
   balance          moves leaderships to the preferred leaders

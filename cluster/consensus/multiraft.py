@@ -20,7 +20,6 @@ from collections.abc import Collection, Mapping, Sequence
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.environment import ConsensusConfig, Environment
-from allsource.cluster.consensus.flow import SendBudget
 from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.link_health import LinkHealth, Traffic, time_for
 from allsource.cluster.consensus.log import EntryReader
@@ -45,6 +44,7 @@ from allsource.cluster.consensus.messages import (
     is_of,
     size_of,
 )
+from allsource.cluster.consensus.progress import SendBudget
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
 from allsource.cluster.consensus.reassignment import Reassignment, Reassignments
 from allsource.cluster.consensus.syncs import StoredEnd, Syncs

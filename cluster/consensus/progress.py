@@ -1,4 +1,4 @@
-"""What a leader knows about one follower, and how much it may have in flight to it.
+"""Flow control: what a leader knows about one follower, and how much it may send to one and to all.
 
 In PROBE the leader does not know where the follower's log matches its own, so it keeps one message in
 flight. In REPLICATE it knows, and streams a window of messages and bytes ahead of the replies (rule 21). A
@@ -22,6 +22,15 @@ REPLICATE: Final = "replicate"
 State = Literal["probe", "replicate"]
 FIRST_WINDOW: Final = 4
 """Messages that may be in flight right after a probe. Each acknowledged message adds one."""
+
+SLICE_US = 1_000
+SLICE_BYTES_MAX = 4 << 20
+"""Bytes of entries passed to the connections per iteration: a few milliseconds of copying."""
+SLICE_DISK_BYTES_MAX = 256 << 10
+"""The part that may be read from disk: 2,000 records of a small event take about five milliseconds."""
+BURST_US = 100_000
+"""The burst size of the disk rate limit, as a duration at that rate. With a larger burst, a catch-up would
+start unthrottled."""
 
 
 class _Sent(NativeStruct, frozen=True, gc=False):
@@ -166,3 +175,50 @@ class Progress:
         if self.state == PROBE:
             return self.probe_sent_us
         return max(self._inflight[0].at_us, self.moved_us) if self._inflight else None
+
+
+class SendBudget:
+    """The send budget of one node. Sizes are charged after sending, so the balance can become negative;
+    senders then wait until it recovers.
+
+    A follower may lag by gigabytes in sixteen groups at once, and the work of one loop iteration delays
+    everything else: heartbeats, votes, other appends. Each iteration therefore has one budget for all
+    groups (rule 37), and the rest is sent in later iterations. Catch-up from disk also has a rate limit,
+    because it shares the disk with new writes (rule 23).
+
+    The core sees only the time, not loop iterations. It refills the budget after `SLICE_US`, which is
+    shorter than any iteration that exhausts the budget.
+    """
+
+    def __init__(self, disk_bytes_per_s: int, now: int) -> None:
+        self._disk_bytes_per_s = disk_bytes_per_s
+        self._level = self._level_max = max(1, disk_bytes_per_s * BURST_US // 1_000_000)
+        self._filled = now
+        self._slice_began = now
+        self._slice_bytes = 0
+        self._slice_disk_bytes = 0
+
+    def opens_at(self, now: int, *, from_disk: bool) -> int:
+        """The earliest time at which entries may be sent; `now` if they may be sent immediately."""
+        if now - self._slice_began >= SLICE_US:
+            self._slice_began, self._slice_bytes, self._slice_disk_bytes = now, 0, 0
+        if self._slice_bytes >= SLICE_BYTES_MAX:
+            return self._slice_began + SLICE_US
+        if not from_disk:
+            return now
+        if self._slice_disk_bytes >= SLICE_DISK_BYTES_MAX:
+            return self._slice_began + SLICE_US
+        dripped = (now - self._filled) * self._disk_bytes_per_s // 1_000_000
+        if dripped:
+            self._level = min(self._level_max, self._level + dripped)
+            self._filled = now
+        if self._level > 0:
+            return now
+        return now + 1 + -self._level * 1_000_000 // self._disk_bytes_per_s
+
+    def sent(self, size: int, *, from_disk: bool) -> None:
+        """Charge `size` bytes of entries."""
+        self._slice_bytes += size
+        if from_disk:
+            self._slice_disk_bytes += size
+            self._level -= size

@@ -24,7 +24,7 @@ from __future__ import annotations
 
 _BY_FOLDER = {
     "cluster.budgets": "peer_inbox request_inbox time_slices",
-    "cluster.consensus": "balance candidacy environment flow group leadership"
+    "cluster.consensus": "balance candidacy environment group leadership"
     " link_health log messages multiraft progress quorum reads"
     " reassignment syncs validation",
     "cluster.membership": "clocks liveness registry replica_names router",
@@ -41,7 +41,7 @@ _BY_FOLDER = {
     "node.requests.routing": "wait_queue",
     "node.requests.write": "batcher log_view pending",
     "storage.model": "append chunks entry expected log packing partition recent",
-    "storage.reading": "committed entries filters reader runs scans",
+    "storage.reading": "committed entries filters reader runs",
     "storage.rocksdb": "batch keys pressure",
 }
 MODULES = frozenset(

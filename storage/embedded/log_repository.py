@@ -88,9 +88,9 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import time_of_append
+from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
-from allsource.storage.reading.retries import was_deleted_by
 
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 _PAGE = 1000

@@ -6,9 +6,7 @@ deleted ones. The caller decides up to which log index a read may see.
 Modules
     reader     `LogReader`: builds the page for each kind of read, and lists streams
     runs       collects a page's events from chunks, within the page's limits
-    scans      reads a partition by position and time
     filters    selects parts of entries by event type and stream prefix
-    committed  finds the end of a stream or tag as of a log index
-    retries    decides whether the ids of a deleted append still identify a retry
+    committed  finds the end of a stream or tag as of a log index or a time
     entries    a cache of decoded log entries
 """

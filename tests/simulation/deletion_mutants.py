@@ -14,14 +14,14 @@ from allsource.storage.model.deletions import INTACT, DeletionState, DeletionVie
 from allsource.storage.model.entry import EVENTS, GAP, Entry, Part, is_filler, make_gap
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.scavenge import Scavenge
-from allsource.storage.reading import scans
+from allsource.storage.reading import reader
 from allsource.storage.reading.runs import PageBuilder
 
 _written = LogView.written
 _view_at = DeletionViews.at
 _init = Scavenge.__init__
 _joined = Scavenge._joined
-_add_entry = scans._add_entry
+_add_entry = reader._add_entry
 _deleted_in = PageBuilder._deleted_in
 _take_write = Group.take_write
 
@@ -113,7 +113,7 @@ DELETION_MUTANTS = {
     ),
     "deletion-silent-skip": (
         "A read passes over a gap without counting its events",
-        _patched(scans, "_add_entry", _gaps_are_not_counted),
+        _patched(reader, "_add_entry", _gaps_are_not_counted),
     ),
     "deletion-skips-live": (
         "A read counts a live event as deleted",

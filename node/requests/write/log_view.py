@@ -15,7 +15,7 @@ from allsource.storage.model.entry import Entry, NewAppend, Place
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
-from allsource.storage.reading.retries import was_deleted_by
+from allsource.storage.reading.committed import was_deleted_by
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags and

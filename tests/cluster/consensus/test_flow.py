@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from allsource.cluster.consensus.flow import SLICE_BYTES_MAX, SLICE_DISK_BYTES_MAX, SLICE_US, SendBudget
 from allsource.cluster.consensus.messages import AppendReply
+from allsource.cluster.consensus.progress import SLICE_BYTES_MAX, SLICE_DISK_BYTES_MAX, SLICE_US, SendBudget
 from tests.support.flow import ENTRIES, PARTITIONS, SECOND, Node
 
 
