@@ -101,6 +101,9 @@ STREAMS_MAX = 1024
 """The maximum number of streams in one append. It must stay within 4096, the array limit of a small frame
 (`codec`), so that a node can forward any append that it accepts."""
 
+_OptionalTime = Natural | None
+"""An alias, because mypyc would reduce a union in a field's annotation to `type`."""
+
 
 class AppendPart(NamedTuple):
     """Events for one stream: packed as in `model.chunks`, `expected` as in `model.expected`."""
@@ -137,7 +140,7 @@ class AppendRequest(NamedTuple):
     expected_tag: Annotated[int, msgspec.Meta(ge=ANY, le=NUMBER_MAX)] = ANY
     marks: tuple[Mark, ...] = ()
     partition: Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)] = -1
-    timestamp_us: Natural | None = None
+    timestamp_us: _OptionalTime = None
 
     def data_bytes(self) -> int:
         """The size of its events on the wire, in bytes."""
