@@ -53,7 +53,7 @@ LATER = (
         "sample: _Sample = ()",
         'sample: _Sample = ()\n    mood: str = "good"',
     ),
-    ("node/http/app.py", '"version": 1', '"version": 2'),
+    ("node/http/about.py", '"version": 1', '"version": 2'),
 )
 """What the next version may change: its version number, and an extra element at the end of each
 heartbeat."""
