@@ -48,7 +48,7 @@ class AppendResult(NamedTuple):
     partition: Natural
     index: Natural  # type: ignore[assignment]  # a field, not tuple.index
     """Log index of its entry, 0 where there is no log (PostgreSQL without a cluster). In a cluster, its
-    high bits hold the id of the history (`history.stamped`)."""
+    high bits hold the id of the history, which a restore changes."""
     first_position: Natural
     last_position: Natural
     streams: tuple[AppendedStream, ...]
