@@ -256,7 +256,7 @@ async def test_a_preview_leaves_out_a_replica_that_lags(monkeypatch):
         await append(cluster, STREAMS[2], 10)
         with monkeypatch.context() as patch:
             lagging = SimpleNamespace(commit_index=lambda one: before if one == 2 else commit_index(one))
-            patch.setattr(node.retention, "_replicas", lagging)
+            patch.setattr(node.retention, "_replica", lagging)
             assert 2 not in await node.retention.preview(policies, ("m",))
         monkeypatch.setattr(service, "CATCH_UP_US", 60_000_000)
         assert (await node.retention.preview(policies, ("m",)))[2] == [Effect("m", 1, 9)]
