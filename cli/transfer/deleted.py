@@ -20,8 +20,10 @@ from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.records import read_records
 from allsource.client import (
     AccessDenied,
+    Event,
     EventIdConflict,
     InvalidRequest,
+    NewEvent,
     StreamDeleted,
     WrongExpectedVersion,
 )
@@ -35,10 +37,21 @@ IDS_MAX = 1_000_000
 
 
 class _Content(NamedTuple):
-    """A stream's newest version, and the ids of its events with their possible copy keys."""
+    """What a stream holds."""
 
     version: int
-    ids: set[bytes]
+    ids: dict[bytes, int | None]
+    """The ids of its events, each with the event's digest, and their possible copy keys."""
+
+    def has_original(self, one: Stored, *, may_be_reused: bool) -> bool:
+        """Whether it has this event under its own id. A deleted event's id may belong to another one."""
+        if one.event.id not in self.ids:
+            return False
+        digests = {self.ids[one.event.id], _digest(one.event)}
+        return not may_be_reused or None in digests or len(digests) == 1
+
+    def has_copy(self, one: Stored) -> bool:
+        return copy_key(one.stream, one.event.id) in self.ids
 
 
 class DeletedEvents:
@@ -136,12 +149,16 @@ class DeletedEvents:
         if keeps_versions and events[0].version >= state.first_version and stream not in self.missing:
             return events
         content = await self._content(stream)
-        are_present = [not content.ids.isdisjoint(_ids_of(one)) for one in events]
+        are_original = [
+            content.has_original(one, may_be_reused=self._by_version and one.version < state.first_version)
+            for one in events
+        ]
+        are_present = [
+            is_original or content.has_copy(one)
+            for one, is_original in zip(events, are_original, strict=True)
+        ]
         last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
-        has_copies = self._by_version and any(
-            is_present and one.event.id not in content.ids
-            for one, is_present in zip(events, are_present, strict=True)
-        )
+        has_copies = self._by_version and are_present != are_original
         if not keeps_versions or has_copies or (self._undelete and events[0].version < state.first_version):
             self.ends.setdefault(stream, content.version)
             self._renumbered.add(stream)
@@ -161,10 +178,10 @@ class DeletedEvents:
     async def _content(self, stream: str) -> _Content:
         content = self._contents[stream]
         if content is None:
-            head, ids = await self._destination.head(stream), set[bytes]()
+            head, ids = await self._destination.head(stream), dict[bytes, int | None]()
             if head is not None:
                 async for event in self._destination.events(stream, head.first_version, head.version):
-                    ids.update((event.id, event.id[:COPY_KEY_BYTES]))
+                    ids[event.id], ids[event.id[:COPY_KEY_BYTES]] = _digest(event), None
             content = _Content(0 if head is None else head.version, ids)
             self._contents.put(stream, content)
         return content
@@ -212,8 +229,9 @@ class DeletedEvents:
         return None
 
 
-def _ids_of(one: Stored) -> tuple[bytes, bytes]:
-    return one.event.id, copy_key(one.stream, one.event.id)
+def _digest(event: Event | NewEvent) -> int | None:
+    """None if the event may be erased, so that its content cannot be compared."""
+    return hash((event.type, event.data)) if event.data else None
 
 
 def _would_reopen(stream: str) -> StreamMismatch:

@@ -345,6 +345,20 @@ def test_deleted_events_are_not_counted_as_present_and_can_be_undeleted(
     assert list(target.data("s").values()) == [1, 2, 3]
 
 
+@pytest.mark.parametrize(("data", "expected"), [("first", ["first"]), ("other", ["other", "first"])])
+def test_another_event_with_the_id_of_a_deleted_one_is_not_taken_for_it(start, data, expected):
+    cluster, first = start(window_ms=0), NewEvent.json("T", "first")
+    cluster.db.append("s", first)
+    cluster.export()
+    cluster.db.truncate("s", 2)
+    assert cluster.run("scavenge", "--wait")[0] == 0
+    assert not cluster.db.append("s", NewEvent.json("T", data, id=first.id)).duplicate
+    cluster.export()
+    for _ in range(2):
+        cluster.load("--undelete")
+        assert list(cluster.data("s").values()) == expected
+
+
 def test_a_mirror_with_its_own_retention_keeps_importing(source, start):
     target = start(window_ms=0)
     source.add("s", 1, 2)

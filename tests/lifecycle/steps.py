@@ -525,6 +525,14 @@ def exported(world: World) -> set[bytes]:
     return {UUID(line["id"]).bytes + line["version"].to_bytes(4) for line in lines if "data" in line}
 
 
+def is_stored_again(world: World, event: Stored) -> bool:
+    """Whether a late retry has stored this deleted event a second time. An import takes that for it."""
+    return event.deleted and any(
+        twin.id == event.id and (twin.erased or event.erased or twin.data == event.data)
+        for twin in world.model.live(event.stream)
+    )
+
+
 @step(3)
 async def export(world: World) -> None:
     """Export the cluster, or add what is new to its export."""
@@ -540,7 +548,8 @@ async def import_again(world: World, again: bool) -> None:
     """Import the cluster's own export. That changes nothing, and deleted events do not count as present."""
     in_file = exported(world)
     only_if(in_file)
-    present = [event for event in world.model.live() if event.key in in_file]
+    listed = [event for event in world.model.events.values() if event.key in in_file]
+    present = [event for event in listed if not event.deleted or is_stored_again(world, event)]
     text = (await world.run("import", world.cluster.export, "--skip-deleted", *["--again"] * again)).text
     new, there, skipped = (
         number_before(words, text) for words in ("events? imported", "w.* there", "skipped")
@@ -555,6 +564,8 @@ async def import_undelete(world: World) -> None:
     """Bring the deleted events of the export back as copies, once. The next export begins a new file."""
     model, in_file = world.model, exported(world)
     lost = [e for e in model.events.values() if e.deleted and e.key in in_file]
+    lost = [event for event in lost if not is_stored_again(world, event)]
+    only_if(len({event.id for event in lost}) == len(lost))  # events with one id have one copy
     lost = [event for event in lost if model.streams[event.stream].state != "closed"]
     only_if(lost and (model.suspended or not model.policies))
     await export(world)
