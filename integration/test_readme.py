@@ -84,7 +84,6 @@ async def projected(command: str, directory: Path, count: int) -> list[str]:
     return printed.decode().splitlines()
 
 
-@pytest.mark.smoke
 @needs_curl
 async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     await shell("allsource init", tmp_path)  # what launch does first; test_init.py runs launch itself

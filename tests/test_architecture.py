@@ -245,6 +245,7 @@ def test_no_top_level_folder_is_imported_by_its_bare_name() -> None:
     assert not violations, "\n".join(["", *violations])
 
 
+@pytest.mark.long
 def test_every_module_says_why_it_exists() -> None:
     undocumented = [m.name for m in modules() if not ast.get_docstring(ast.parse(m.path.read_text()))]
     assert not undocumented, "\n".join(["", *undocumented])

@@ -72,6 +72,7 @@ def test_the_index_and_the_site_list_every_page() -> None:
     assert {name for name in listed if not name.startswith("source/")} == pages
 
 
+@pytest.mark.tooling
 def test_the_site_builds_without_warnings(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -124,6 +125,7 @@ def test_the_commands_that_pages_name_exist() -> None:
     assert len(named) > 7
 
 
+@pytest.mark.process
 def test_the_command_line_reference_is_current() -> None:
     """A new process builds it, because click caches a command's help option when a test first calls it."""
     program = "from scripts.cli_reference import PAGE, reference; print(PAGE.read_text() == reference())"

@@ -25,6 +25,7 @@ def test_an_unknown_name_is_an_attribute_error():
         _ = allsource.Cleint
 
 
+@pytest.mark.process
 def test_importing_it_loads_no_server_and_no_database():
     program = "import sys; from allsource import Client, NewEvent, open_repository; print(*sys.modules)"
     loaded = set(python("-c", program).split())

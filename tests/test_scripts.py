@@ -142,7 +142,7 @@ def full_run(markers: str) -> list[str]:
 @pytest.mark.parametrize(
     ("arguments", "calls"),
     [
-        ([], [f"pytest -m not slow --quick {WORKERS}"]),
+        ([], ["pytest -m not slow --quick -n 3"]),
         (["--full"], full_run("not slow")),
         (["--all"], full_run(ANY)),
         (["tests/config", "-x"], ["pytest -m not slow tests/config -x"]),

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.process
 
 IMPORTED = "\nopen('imported', 'a').write(__name__ + ' ')\n"
 TREE = {
-    "tests/test_mixed.py": """
+    "tests/test_mixed": """
 @pytest.fixture
 def postgres_server(): ...
 @pytest.fixture
@@ -25,11 +25,11 @@ def test_with_a_server(url): ...
 @pytest.mark.long
 def test_long(): ...
 """,
-    "tests/test_marked.py": "pytestmark = pytest.mark.tooling\ndef test_tool(): ...",
-    "integration/test_cluster.py": "@pytest.mark.smoke\ndef test_smoke(): ...\ndef test_cluster(): ...",
-    "integration/test_other.py": "def test_other(): ...",
-    "integration/console/conftest.py": "",
-    "integration/console/test_page.py": "def test_page(): ...",
+    "tests/test_marked": "pytestmark = pytest.mark.tooling\ndef test_tool(): ...",
+    "integration/test_cluster": "@pytest.mark.smoke\ndef test_smoke(): ...\ndef test_cluster(): ...",
+    "integration/test_other": "def test_other(): ...",
+    "integration/console/conftest": "",
+    "integration/console/test_page": "def test_page(): ...",
 }
 
 
@@ -37,7 +37,7 @@ def collect(root: Path, *options: str) -> tuple[set[str], set[str]]:
     """The names of the selected tests, and of the imported modules."""
     for name, source in TREE.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(f"import pytest\n{source}{IMPORTED}")
+        (root / f"{name}.py").write_text(f"import pytest\n{source}{IMPORTED}")
     shutil.copy(tiers.__file__, root / "tests")
     command = [sys.executable, "-m", "pytest", "-p", "tests.tiers", "--collect-only", "-q", *options]
     lines = subprocess.check_output(command, cwd=root, text=True).splitlines()

@@ -8,6 +8,7 @@ that it still starts a real cluster and kills a node. `scripts/test --full` runs
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ NEEDS = {
     "process": "starts other processes, such as nodes or commands",
     "postgres": "needs a PostgreSQL server",
     "tooling": "needs a browser, a deployment tool, pip, mypy, mkdocs or the build of a release",
-    "long": "needs seconds: many seeds, a flood, a large store, or a wait for a real timer",
+    "long": "needs time: many seeds, a flood, a large store, a cluster for each case, or a real timer",
 }
 FOLDERS = {"integration": "process", "integration/console": "tooling", "integration/deploy": "tooling"}
 
@@ -83,5 +84,6 @@ def _may_have_quick_tests(module: Path) -> bool:
     return "mark.smoke" in source or not (_needs_of_folders(module) or _MARKS_THE_MODULE.search(source))
 
 
+@cache
 def _needs_of_folders(path: Path) -> set[str]:
     return {need for folder, need in FOLDERS.items() if path.is_relative_to(ROOT / folder)}

@@ -89,6 +89,7 @@ def test_a_command_removes_what_its_dry_run_shows(shop: Shop, line, changes, eve
     assert shop.left() == {name: left for name, left in (INTACT | changes).items() if left is not None}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "status"),
     [

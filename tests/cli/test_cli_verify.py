@@ -21,6 +21,8 @@ from allsource.storage.rocksdb.keys import entry_key
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import new_append
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:

@@ -9,6 +9,8 @@ import pytest
 from allsource import AllsourceError, BlockingRepository, Client, NewEvent, Unavailable, open_repository
 from allsource.testing.node import MemoryNode
 
+pytestmark = pytest.mark.long
+
 DEADLINE_S = 60
 
 sources = pytest.mark.parametrize("kind", ["client", "memory", "cluster repository"])

@@ -509,6 +509,7 @@ def test_any_text_is_settings_or_a_config_fault(tmp_path: Path, text: str) -> No
     assert caught.value.faults
 
 
+@pytest.mark.long
 @given(
     st.integers(0, len(MINIMAL)),
     st.integers(0, 12),

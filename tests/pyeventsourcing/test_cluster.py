@@ -13,6 +13,8 @@ from allsource.eventsourcing.sharing import Lease
 from allsource.testing.node import MemoryNode
 from tests.pyeventsourcing.events import stored, tracking
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def node() -> Iterator[MemoryNode]:

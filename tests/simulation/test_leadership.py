@@ -21,6 +21,8 @@ from tests.simulation.node import SimNode
 from tests.simulation.plan import DiskPlan, LoadPlan, NetworkPlan
 from tests.simulation.simulation import Simulation
 
+pytestmark = pytest.mark.long
+
 SECOND = 1_000_000
 SYNC_US = 200
 SUSPICION = ConsensusConfig().suspicion_us

@@ -16,6 +16,8 @@ from allsource.typed import ErasedEvent, Loaded, Snapshots, Typed, bases
 from tests.support.snapshots import Sum, counting
 from tests.typed.orders import OrderPaid, order_types
 
+pytestmark = pytest.mark.long
+
 PAID = [OrderPaid(amount) for amount in (1, 2, 4, 8)]
 
 

@@ -21,6 +21,8 @@ from allsource.cli.certs.making import new_key, signer_of
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from tests.cli.certs.conftest import Cluster
 
+pytestmark = pytest.mark.long
+
 NOW = datetime.now(UTC)
 RENEW = "allsource certs node"
 
@@ -132,7 +134,6 @@ def test_a_problem_is_reported_with_its_remedy(cluster: Cluster, name: str) -> N
     assert remedy in line
 
 
-@pytest.mark.long
 def test_renewal_fixes_every_problem_of_a_node(cluster: Cluster) -> None:
     for hurt, _, remedy in FAULTS.values():
         if remedy == RENEW:

@@ -121,6 +121,7 @@ async def test_arbitrary_bytes(target: Target, who: str) -> None:
         await target.serves()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("who", WHO)
 async def test_mutated_valid_frames(target: Target, who: str) -> None:
     chance = random.Random(f"mutants {SEED} {who}")
@@ -184,6 +185,7 @@ def resident_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("who", ["client", "peer", "peer's beats"])
 async def test_memory_bombs(target: Target, who: str) -> None:
     config = WHO[who]

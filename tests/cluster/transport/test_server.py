@@ -821,6 +821,7 @@ async def test_unauthenticated_connections_use_no_client_slots(handler: Recorder
 CHALLENGE_BYTES = len(Challenge(1, bytes(32)).pack())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("frames", [1, 2])
 async def test_a_handshake_that_stalls_half_way_is_closed(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch, frames: int

@@ -28,7 +28,7 @@ from tests.cluster.live import Caller, Recorder, ended, serve, until
 from tests.cluster.protocol.wire_samples import client, dialler
 from tests.support.tls import certificates, connect_raw, forged, rejection_reason
 
-pytestmark = pytest.mark.usefixtures("hang_up")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("hang_up")]
 
 
 @pytest.fixture

@@ -31,6 +31,7 @@ RECORD_BYTES_MIN = 23
 """The size of a record with one byte of data: a 5-byte header, its type, and a 16-byte tag."""
 
 
+@pytest.mark.long
 def test_records_are_counted_wherever_the_bytes_are_split() -> None:
     chance = random.Random(12)
     sizes = [chance.choice((0, 1, 22, 300, 16_401)) for _ in range(200)]
@@ -94,6 +95,7 @@ def say(connection: socket.socket, trust: ssl.SSLContext, pieces: list[bytes]) -
     connection.sendall(to_server.read())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_small_records_are_throttled_and_large_ones_are_not(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]

@@ -28,6 +28,8 @@ from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 ORDERS = [grant("append", streams="order-*")]
 BILLING = [grant("read", streams="order-*"), grant("consume", groups="billing")]
 

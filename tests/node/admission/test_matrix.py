@@ -180,6 +180,7 @@ async def test_a_route_follows_the_matrix(http: TestClient[Any, Any], row: Route
     assert not {401, 500} & set(answered.values()), answered
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
 async def test_a_route_requires_authentication(http: TestClient[Any, Any], row: Route) -> None:
     """Authentication comes before any other check, including that of the body."""
@@ -198,6 +199,7 @@ async def test_a_route_requires_authentication(http: TestClient[Any, Any], row: 
     assert [await status(http, row._replace(body=None), headers) for headers in wrong] == [401] * len(wrong)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
 async def test_the_client_secret_allows_the_routes_that_applications_need(
     http: TestClient[Any, Any], row: Route
@@ -206,6 +208,7 @@ async def test_the_client_secret_allows_the_routes_that_applications_need(
     assert (await status(http, row, bearer(CLIENT_KEY)) != 403) == may
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
 async def test_a_signature_with_the_cluster_secret_allows_everything(
     http: TestClient[Any, Any], row: Route

@@ -25,6 +25,7 @@ def functions_in(text: str) -> set[tuple[int, str]]:
     return {(node.lineno, ast.dump(node)) for node in ast.walk(ast.parse(text)) if isinstance(node, kinds)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", sorted(MODULES))
 def test_no_function_is_changed_or_moved(module: str) -> None:
     source = source_of(module)

@@ -35,6 +35,8 @@ from tests.node.http_listener import RecordingListener, post
 from tests.toy_service import ToyService
 from tests.waiting import until
 
+pytestmark = pytest.mark.long
+
 KIB, MIB = 1 << 10, 1 << 20
 BODY = json.dumps({"events": [{"type": "T", "data": 1}]}).encode()
 GET = b"GET /v1/streams/s/events HTTP/1.1\r\nHost: localhost\r\n\r\n"

@@ -19,6 +19,8 @@ from tests.node.users import grant, listed, token_of, write_users
 from tests.support.consumers import Running
 from tests.waiting import DEADLINE_S, until
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 4
 USERS = {
     "operator": [grant("ops")],

@@ -9,8 +9,12 @@ from collections.abc import Iterator
 from fnmatch import fnmatch
 from typing import Any
 
+import pytest
+
 from tests.node.observe.promql import Use, grouped_by, labels_in, metrics_in
 from tests.support.dashboard import PATH, ROOT, Labels, errors_of, shown
+
+pytestmark = pytest.mark.long
 
 __all__ = ["shown"]
 

@@ -35,6 +35,8 @@ from tests.support.rocksdb import (
     with_a_damaged_block,
 )
 
+pytestmark = pytest.mark.long
+
 RATE = 1 << 20
 
 
@@ -223,7 +225,6 @@ def corrupt_table(path: Path, family: str, where: float) -> None:
     flip(table, int(table.stat().st_size * where))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("family", [name for name in keys.BY_PARTITION if name != keys.EVENTS])
 @pytest.mark.parametrize("where", [0.2, 0.75])
 def test_a_corrupt_index_is_found_and_rebuilt_from_the_log(
@@ -273,7 +274,6 @@ def corrupt_table_footers(path: Path, families: list[str], before_end: int) -> N
         flip(table, table.stat().st_size - before_end)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "families", [[keys.IDS], [keys.STREAMS, keys.TAGS, keys.PARTITION_INDEX, keys.MARKS]]
 )

@@ -694,6 +694,7 @@ class Draw:
         return log, rng
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_pages_put_together_are_the_log(seed: int) -> None:
     print(

@@ -23,6 +23,8 @@ from allsource.testing.node import MemoryNode
 from tests.node.members import DEADLINE_S
 from tests.node.users import grant, listed, token_of, write_users
 
+pytestmark = pytest.mark.long
+
 METRICS = RetentionPolicy("metrics-", max_count=2)
 ORDERS = RetentionPolicy("order-", max_age="30d")
 
@@ -234,7 +236,6 @@ def test_status_names_the_group_that_holds_retention_back(node, capsys, monkeypa
     assert " 3 " in line
 
 
-@pytest.mark.long
 def test_status_and_metrics_name_parked_events_as_the_cause(node, capsys, monkeypatch):
     async def park_and_expire():
         async with node.client() as client:

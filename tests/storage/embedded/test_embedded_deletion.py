@@ -42,6 +42,7 @@ def files_with(directory: Path, marker: bytes) -> list[str]:
     return [path.name for path in directory.rglob("*") if path.is_file() and marker in path.read_bytes()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reopens", [False, True], ids=["in the write-ahead log", "in tables"])
 @pytest.mark.parametrize("operation", ["erase", "delete"])
 async def test_no_file_holds_removed_data_after_scavenging(tmp_path, operation, reopens):

@@ -213,6 +213,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("where", "what", "error", "becomes"), FAULTS)
 def test_a_failure_leaves_no_files_and_the_store_keeps_working(
     storage: RocksStorage,

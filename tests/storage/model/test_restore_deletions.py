@@ -17,6 +17,8 @@ from allsource.storage.reading.reader import LogReader
 from tests.storage.contract import PARTITIONS, P
 from tests.storage.scavenge_contract import ALWAYS, NEVER, STREAMS, TAG, Writer
 
+pytestmark = pytest.mark.long
+
 
 def new_writer(seed):
     return Writer(MemoryStorage(cluster_id="c", node_id="n1", partition_count=PARTITIONS), seed)

@@ -154,6 +154,7 @@ def test_later_rounds_do_not_read_the_log_again(writer, monkeypatch):
     assert not plan(writer, planner)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_rounds_agree_with_a_model_amid_deletions_and_scavenging(storage, seed):
     writer, random = Writer(storage, seed), Random(seed)

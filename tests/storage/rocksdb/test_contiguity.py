@@ -13,6 +13,8 @@ from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import open_rocks
 
+pytestmark = pytest.mark.long
+
 
 def filled(storage) -> list[LogModel]:
     logs = [LogModel(partition) for partition in range(3)]

@@ -117,6 +117,7 @@ class TestRocksContract(StorageContract, ScavengeContract):
 # -- a torn tail, and corruption
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [1, 7, 100, 800])
 @pytest.mark.parametrize("is_padded", [False, True])
 def test_an_unacknowledged_torn_tail_is_truncated(tmp_path: Path, lost: int, is_padded: bool) -> None:
