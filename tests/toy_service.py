@@ -162,7 +162,7 @@ class ToyStore:
         return StreamsPage(request.partition, found, shown[-1] if len(shown) < len(names) else "")
 
     def read_stats(self, request: ReadStats) -> StatsPage:
-        partition, streams, next_after = self.list_streams(
+        partition, streams, next_after, _ = self.list_streams(
             ListStreams(request.partition, "", request.after)
         )
         versions = [info.current_version for info in streams] or [0]
