@@ -139,18 +139,19 @@ class Faults:
             self._held.append(submit)
 
     def _is_delayed(self, request: ReadRequest) -> bool:
-        """Whether a read is local or a subscription's, whose token names no entry. The node itself rejects
-        a token that is invalid or of another history."""
-        if not request.token:
+        """Whether a read is local or a subscription's. The node itself rejects a token that is invalid,
+        and a read of another history."""
+        followed = request.history if isinstance(request, PageRead) else None
+        if followed is None and not request.token:
             return request.local
         assert self._seen is not None
         try:
             partition = partition_of_read(request, len(self._seen))
-            index, history = unstamped(parse_token(request.token, partition))
+            history = unstamped(parse_token(request.token, partition))[1] if followed is None else followed
         except AllsourceError:
             return False
         is_current = history == current_history(self._member.replica.lineage(partition))
-        return is_current and (request.local or (isinstance(request, PageRead) and not index))
+        return is_current and (request.local or followed is not None)
 
     def _later(self, reply: Reply, delay_s: float) -> Reply:
         def later(result: Result | AllsourceError) -> None:
