@@ -51,7 +51,10 @@ def statuses_in_the_code() -> set[int]:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name | ast.Tuple):
                 names, values = [ast.unparse(one).strip("()") for one in (node.targets[0], node.value)]
-                if names.startswith("EXIT_") or names == "FAILED, USAGE, DEFECT, INTERRUPTED":
+                if names.startswith("EXIT_") or names in (
+                    "exit_code",
+                    "FAILED, USAGE, DEFECT, INTERRUPTED",
+                ):
                     found |= set(map(int, values.split(", ")))
     return found
 
