@@ -235,31 +235,31 @@ class LostUpdate(LogRepository):
 class Gap(LogRepository):
     """Every seventh append skips a version."""
 
-    def _write(self, partition: int, append: NewAppend) -> Entry:
+    def _write(self, partition: int, append: NewAppend, *more: Any) -> Entry:
         if self._end(partition).last_index % 7 == 6:
             append = _changed(append, lambda part: replace(part, first_version=part.first_version + 1))
-        return super()._write(partition, append)
+        return super()._write(partition, append, *more)
 
 
 class ReusedVersion(LogRepository):
     """Every seventh append takes the version of the newest event again."""
 
-    def _write(self, partition: int, append: NewAppend) -> Entry:
+    def _write(self, partition: int, append: NewAppend, *more: Any) -> Entry:
         if self._end(partition).last_index % 7 == 6:
             append = _changed(
                 append, lambda part: replace(part, first_version=max(1, part.first_version - 1))
             )
-        return super()._write(partition, append)
+        return super()._write(partition, append, *more)
 
 
 class HalfAnAppend(LogRepository):
     """Of an append to several streams only the first one is stored."""
 
-    def _write(self, partition: int, append: NewAppend) -> Entry:
+    def _write(self, partition: int, append: NewAppend, *more: Any) -> Entry:
         parts, marks, data = append.append.parts, append.append.marks, append.data
         kept = parts[:1]
         chunks = sum(len(part.chunks) for part in kept)
-        return super()._write(partition, NewAppend(Append(kept, marks), data[:chunks]))
+        return super()._write(partition, NewAppend(Append(kept, marks), data[:chunks]), *more)
 
 
 class ChecksTooEarly(LogRepository):
