@@ -1,6 +1,6 @@
 """Measures how long a partition is unavailable for writes while faults are active.
 
-A partition accepts writes if and only if a majority of its voters are up and connected (contract, line 9).
+A partition needs a majority of its voters, up and connected, to accept writes (docs/guarantees.md, line 8).
 So while the same majority is healthy, and connected by both lanes in both directions, there must be a
 leader that commits. Elections take time, so the gap is bounded, not zero. The longest gap of a run is
 recorded. Each sample also checks the memory use of each node.
