@@ -134,7 +134,7 @@ def full_run(markers: str) -> list[str]:
     return [
         f"pytest -m {markers} {WORKERS} tests",
         f"pytest -m {markers} {WORKERS} {COMPILED}",
-        f"pytest -m ({markers}) and not alone -n 2 --dist loadgroup integration",
+        f"pytest -m ({markers}) and not alone -n 2 --maxschedchunk 1 integration",
         f"pytest -m ({markers}) and alone integration",
     ]
 

@@ -21,8 +21,8 @@ from tests.orphans import children, kill_leaked
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Send this folder's tests to one xdist worker."""
-    item.add_marker(pytest.mark.xdist_group("console"))
+    """A browser and two clusters leave no room for a second test."""
+    item.add_marker(pytest.mark.alone)
 
 
 @pytest.hookimpl(trylast=True)
