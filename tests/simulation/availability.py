@@ -1,7 +1,7 @@
 """Measures how long a partition is unavailable for writes while faults are active.
 
 A partition needs a majority of its voters, up and connected, to accept writes (docs/guarantees.md, line 8).
-So while the same majority is healthy, and connected by both lanes in both directions, there must be a
+While the same majority is healthy, and connected by both lanes in both directions, there must be a
 leader that commits. Elections take time, so the gap is bounded, not zero. The longest gap of a run is
 recorded. Each sample also checks the memory use of each node.
 """
