@@ -150,7 +150,10 @@ def random() -> Random:
 async def check_repository(address: str, done: set[Append], interrupted: set[Append]) -> int:
     """Returns how many of the interrupted appends are stored."""
     async with open_repository(address) as events:
-        found = [event for stream in STREAMS for event in await events.read_stream(stream, limit=None)]
+        streams = [
+            info.stream for info in await events.list_streams()
+        ]  # the kill may precede a first append
+        found = [event for stream in streams for event in await events.read_stream(stream, limit=None)]
         ids = {event.id.hex() for event in found}
         assert len(ids) == len(found)
         assert all(ids.issuperset(append) for append in done)
@@ -158,7 +161,8 @@ async def check_repository(address: str, done: set[Append], interrupted: set[App
             append for append in interrupted if not (ids.issuperset(append) or ids.isdisjoint(append))
         ]
         assert halves == []
-        for stream in STREAMS:
+        assert set(streams) <= set(STREAMS)
+        for stream in streams:
             assert await events.verify_gapless(stream)
         both = await events.read_partition(partition_of("a{kill}"), limit=None)
         assert [event.position for event in both] == list(range(1, len(both) + 1))
