@@ -80,6 +80,8 @@ class InputStreams:
             self._last[stream] = first - 1, b""
         if self._all is None:
             return removal._replace(earlier=_EVENT.pack(version, event_id) if event_id else b"")
+        if removal.is_inferred:  # the deletion lines that follow may erase these events
+            return removal._replace(earlier=bytes(self._all.get(stream, b"")))
         removal = removal._replace(earlier=bytes(self._all.pop(stream, b"")))
         if kept := [_EVENT.pack(*event) for event in removal.earlier_events() if event[0] >= first]:
             self._all[stream] = bytearray().join(kept)

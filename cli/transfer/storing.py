@@ -50,6 +50,10 @@ PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
 PASSED_MAX = 1_000_000
 """How many stored events are remembered that the search for other events has passed."""
+_REUSED_ID = (
+    "If the source has reused the id of a deleted event, export into a new file, and import that into a"
+    " cluster without this stream"
+)
 _ONLY_MISSING = "to append the missing events, import only their lines"
 
 
@@ -199,6 +203,8 @@ class Storing:
                 events = await self._not_there(await self._sorted_again(events))
                 if self._parts(events) == parts:  # it would fail again, as if an id is in another stream
                     cause = error if isinstance(error, EventIdConflict) else StreamMismatch(error.message)
+                    if self._whole and isinstance(cause, EventIdConflict):
+                        cause = EventIdConflict(f"{cause.message}. {_REUSED_ID}", **cause.details)
                     events = await self._append_first_half(events, cause)
             else:
                 if done.duplicate and any(one.stream in self.deleted.ends for one in done.streams):
@@ -206,8 +212,16 @@ class Storing:
                     if list(left) != list(events):
                         events = left
                         continue
+                if self._is_earlier_version(events[0], done):
+                    mismatch = StreamMismatch(f"an earlier version of the stream has this id. {_REUSED_ID}")
+                    raise at_line(events[0].place, mismatch)
                 self._count(events, done)
                 return
+
+    def _is_earlier_version(self, first: Stored, done: AppendResult) -> bool:
+        """Whether the cluster took these events of an export for a retry of the stream's earlier ones."""
+        keeps_versions = self._whole and not self._behind and first.stream not in self.deleted.ends
+        return done.duplicate and keeps_versions and done.streams[0].first_version < first.version
 
     async def _sorted_again(self, events: Sequence[Stored]) -> Sequence[Stored]:
         partition = partition_of(events[0].stream, self._partitions)

@@ -405,6 +405,36 @@ def test_undelete_spares_what_the_file_deletes_but_not_what_it_erases(source, ta
         assert target.data("s") == {1: 1, 2: None, 3: 3, 4: 5}
 
 
+@pytest.mark.parametrize("is_same_cluster", [True, False])
+def test_undelete_applies_an_erasure_that_follows_a_gap(source, target, is_same_cluster):
+    source.add("s", 1, 2)
+    source.export()
+    source.db.erase("s", [2])
+    source.add("s", 3, 4)
+    source.db.truncate("s", 4)
+    source.export()
+    cluster = source if is_same_cluster else target
+    cluster.load("--undelete")
+    assert list(cluster.data("s").values()) == ([4, 1, None] if is_same_cluster else [1, None, 4])
+
+
+@pytest.mark.parametrize("data", ["first", "other"])
+def test_an_export_that_has_one_id_twice_stops_the_import_and_a_new_export_works(start, target, data):
+    source, first = start(window_ms=0), NewEvent.json("T", "first")
+    source.db.append("s", first)
+    source.export()
+    source.db.truncate("s", 2)
+    assert source.run("scavenge", "--wait")[0] == 0
+    source.db.append("s", NewEvent.json("T", data, id=first.id))
+    source.export()
+    assert "new file" in target.load(status=1)
+    source.file.unlink()
+    source.export()
+    fresh = start()
+    fresh.load()
+    assert fresh.data("s") == {2: data}
+
+
 # -- users
 
 

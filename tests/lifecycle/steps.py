@@ -596,6 +596,8 @@ async def import_undelete(world: World) -> None:
 async def migrate(world: World) -> None:
     """Move to a new cluster by export and import. Streams keep their versions and deletions."""
     only_if(world.model.events)
+    if len({event.id for event in world.model.events.values()}) < len(world.model.events):
+        world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
     model = Model(len(world.clusters), old.events, old.streams)
