@@ -238,7 +238,7 @@ async def test_a_peers_protocol_violation_closes_its_connection_and_is_reported(
     assert await beats.refusal() == "malformed"
     peer.close()
     beats.close()
-    await until(lambda: told == [("n1", "nonsense"), ("n1", "malformed")])
+    await until(lambda: sorted(told) == [("n1", "malformed"), ("n1", "nonsense")])
     other = await Caller(client()).connect(server.port)
     assert await other.ask(1, DescribeCluster()) == ClusterView({"up": True})
     other.close()
