@@ -66,7 +66,7 @@ class Layout:
         self._fields_part = slice(len(head), None)
         self._names = [*head, *fields]
         factory: Any = namedtuple
-        self.array: Any = factory(cls.__name__, self._names, defaults=optional)
+        self.array: Any = factory(cls.__name__, self._names, defaults=optional, module=__name__)
         """The type of the whole array."""
         self.array.__annotations__ = {**head, **fields}
         self._decode: Any = msgspec.msgpack.Decoder(self.array).decode
