@@ -14,6 +14,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from integration.harness import PATIENCE_S, Clusters
 from tests.storage.postgres_server import PostgresServer
+from tests.support import example_programs
 from tests.support.example_programs import EXAMPLES, serving, start
 
 
@@ -134,5 +135,5 @@ def test_the_page_lists_every_example() -> None:
     )
     files = {path.name for path in EXAMPLES.iterdir()} - {"README.md"}
     assert listed == files
-    tested = Path(__file__).read_text()
+    tested = Path(__file__).read_text() + Path(example_programs.__file__).read_text()
     assert all(f'"{name}"' in tested for name in files)
