@@ -221,6 +221,11 @@ async def test_nodes_are_not_ready_while_the_server_is_down_and_then_continue(
 ) -> None:
     cluster = await clusters.start(size, storage={"backend": "postgres", "dsn": server.dsn})
     assert (await ask(cluster, "n1", "/v1/streams/a/events", append_body("before")))[0] == 201
+    # A node stores a new cluster map synchronously. The founders commit one just after they start.
+    async with asyncio.timeout(PATIENCE_S):
+        for node_id in cluster.ids if size > 1 else ():
+            while not (await ask(cluster, node_id, "/v1/cluster"))[1]["map_version"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
     server.stop(gently=False)
     await _until_ready_is(cluster, 503)
     status, refusal = await ask(cluster, "n1", "/v1/streams/a/events", append_body("refused"))

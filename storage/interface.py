@@ -86,6 +86,10 @@ class Remote(Protocol):
         """Make syncs give up on the server within seconds, because the node is stopping."""
         ...
 
+    def stage_meta(self, values: Mapping[str, bytes]) -> None:
+        """Like `Storage.put_meta`, but it never waits for the server: the next sync stores the values."""
+        ...
+
 
 class Checked(NamedTuple):
     """How much `Storage.check` has read."""

@@ -587,11 +587,15 @@ class PostgresStorage:
         yield from (row for row in overlay.index_rows(index) if not overlay.is_removed(index, row))
 
     def put_meta(self, values: Mapping[str, bytes]) -> None:
+        self.stage_meta(values)
+        self.sync()
+
+    def stage_meta(self, values: Mapping[str, bytes]) -> None:
+        """See `storage.interface.Remote`."""
         self._check_writable()
         with self._lock:
             self._layers[0].meta.update(values)
             self._meta.update(values)
-        self.sync()
 
     def properties(self) -> Mapping[str, int]:
         session = self._session

@@ -95,6 +95,23 @@ def filled(partitions: int = 4) -> tuple[MemoryStorage, int]:
     return storage, size
 
 
+def test_storing_the_progress_does_not_wait_for_a_server() -> None:
+    class InServer(MemoryStorage):
+        outage = "the server is down"
+        stage_meta = MemoryStorage.put_meta
+
+        def stop_waiting(self):
+            pass
+
+        def put_meta(self, values):
+            pytest.fail("this would block the event loop until the server returns")
+
+    storage = InServer(partition_count=3)
+    bench = Bench(storage)
+    bench.run_until(lambda: bench.scrub.passed_s)
+    assert Bench(storage).scrub.passed_s == bench.scrub.passed_s
+
+
 def test_a_pass_reads_everything_within_the_budget_and_then_pauses_for_a_day() -> None:
     storage, size = filled()
     bench = Bench(storage)
