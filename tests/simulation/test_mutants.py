@@ -48,7 +48,7 @@ def test_a_mutant_is_detected(name: str) -> None:
     first = FIRST.get(name, 0)
     failure = first_failure(range(first, first + SEEDS_MAX), name)
     assert failure is not None, f"{MUTANTS[name].what}, and {SEEDS_MAX} schedules held"
-    assert not failure.complaint.startswith(("AttributeError", "TypeError", "NameError")), (
+    assert not any(error in failure.complaint for error in ("AttributeError", "TypeError", "NameError")), (
         f"the mutant does not fit the code any more, and shows nothing: {failure.complaint}"
     )
 
