@@ -173,6 +173,7 @@ async def status(http: TestClient[Any, Any], row: Route, headers: dict[str, str]
     return answer.status
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
 async def test_a_route_follows_the_matrix(http: TestClient[Any, Any], row: Route) -> None:
     answered = {name: await status(http, row, bearer(token_of(name).text)) for name in USERS}

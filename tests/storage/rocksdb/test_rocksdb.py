@@ -108,6 +108,7 @@ class RocksBackend:
         storage._sync = watched  # type: ignore[method-assign]
 
 
+@pytest.mark.long
 class TestRocksContract(StorageContract, ScavengeContract):
     @pytest.fixture
     def backend(self, tmp_path: Path) -> Backend:
