@@ -1,7 +1,7 @@
 """An application built on the `eventsourcing` library that stores its events in allsource.
 
 Run it with `python bank.py rocksdb:///var/lib/bank`. Two settings select allsource; the application code
-does not depend on it. Requires `pip install 'allsource[eventsourcing]'`.
+does not depend on it. Requires `pip install 'eventsourcing>=9.5,<11'`.
 """
 
 import os

@@ -1,6 +1,6 @@
 """The same accounts in PostgreSQL: each event counted exactly once, by as many workers as you like.
 
-pip install 'allsource[postgres]'
+pip install asyncpg
 DATABASE=postgresql://user:password@localhost/shop python projection_postgres.py
 """
 

@@ -190,7 +190,7 @@ async def test_without_the_driver_a_line_says_what_to_install(
     done = await asyncio.to_thread(allsource, *(one.format(config) for one in command), **environment)
     assert done.returncode == status
     (line,) = done.stderr.splitlines()
-    assert line.endswith("the PostgreSQL driver is not installed; run: pip install 'allsource[postgres]'")
+    assert line.endswith("the PostgreSQL driver is not installed; run: pip install asyncpg")
     assert "hunter2" not in done.stdout + done.stderr
     assert list((tmp_path / "place").iterdir()) == []
 

@@ -42,7 +42,7 @@ def require_rocksdb() -> None:
         state = "is not installed" if is_absent else f"cannot be loaded ({error})"
         raise StorageFault(
             f"RocksDB storage needs the package rocksdict, which {state}; run: pip install"
-            f" 'allsource[rocksdb]'. If pip finds no wheel for this Python ({_python()}), use CPython 3.11"
+            f" rocksdict==0.3.29. If pip finds no wheel for this Python ({_python()}), use CPython 3.11"
             f" to 3.14 on x86-64 or ARM64, or the postgres backend. {_WORKS} (docs/platforms.md)"
         ) from None
 

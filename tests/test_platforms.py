@@ -142,7 +142,7 @@ with BlockingClient(address, secret=secret) as client:
 @either_platform
 def test_the_library_works_and_rocksdb_says_what_is_missing(run, node, platform, tmp_path):
     said = run(platform, LIBRARY, node.address, node.secret, tmp_path.name).stdout
-    assert ("allsource[rocksdb]" if platform is NO_WHEELS else "POSIX") in said
+    assert ("pip install rocksdict==" if platform is NO_WHEELS else "POSIX") in said
     assert not list(tmp_path.iterdir())
 
 
@@ -182,7 +182,7 @@ def test_commands_that_need_rocksdb_say_so_and_create_nothing(run, platform, lin
     config = write_config(tmp_path, ["n1", "n2", "n3"], cluster_name="portable", secret="s" * 32)
     said = run(platform, COMMAND, *line.split(), status=1, TMPDIR=str(tmp_path)).stderr
     assert "rocksdict" in said
-    assert ("allsource[rocksdb]" if platform is NO_WHEELS else "POSIX") in said
+    assert ("pip install rocksdict==" if platform is NO_WHEELS else "POSIX") in said
     assert list(tmp_path.iterdir()) == [config]
 
 

@@ -270,7 +270,7 @@ def test_the_smaller_locks_are_parts_of_the_whole() -> None:
 
 
 def test_aiohttp_is_not_older_than_its_last_security_fixes() -> None:
-    """A plain `pip install allsource` follows pyproject.toml, not the lock. 3.14.5 fixes
+    """An installation with pip follows pyproject.toml, not the lock. 3.14.5 fixes
     GHSA-2g87-pp6c-29x5 (unbounded memory and CPU use) and GHSA-5wr8-gcqf-gqf3 (no timeout for request
     headers)."""
     with (ROOT / "pyproject.toml").open("rb") as file:

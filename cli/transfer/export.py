@@ -144,7 +144,7 @@ def _check_destination(file: Path, form: str) -> None:
         if str(file) == "-" or (file.exists() and not file.is_dir()):
             raise click.UsageError("--format parquet writes several files: name a directory")
         if find_spec("pyarrow") is None:
-            raise click.ClickException("--format parquet needs pyarrow: pip install 'allsource[parquet]'")
+            raise click.ClickException("--format parquet needs pyarrow: pip install pyarrow")
     elif file.is_dir() or file.suffix == ".parquet":
         raise click.UsageError(f"{file} cannot take JSON lines: name a file, or pass --format parquet")
     elif is_misnamed(file):

@@ -18,7 +18,7 @@ except ModuleNotFoundError as error:
     if error.name != "eventsourcing":
         raise
     raise ModuleNotFoundError(
-        "allsource.eventsourcing needs the library `eventsourcing`: pip install 'allsource[eventsourcing]'",
+        "allsource.eventsourcing needs the library of that name: pip install 'eventsourcing>=9.5,<11'",
         name=error.name,
     ) from None
 

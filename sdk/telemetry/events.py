@@ -13,7 +13,7 @@ try:
     from opentelemetry.context import Context
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError as error:
-    raise ImportError("traces need OpenTelemetry: pip install 'allsource[otel]'") from error
+    raise ImportError("traces need OpenTelemetry: pip install opentelemetry-api") from error
 
 _propagator = TraceContextTextMapPropagator()
 

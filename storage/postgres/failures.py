@@ -1,7 +1,6 @@
 """Loads asyncpg, and translates its errors and the server's.
 
-asyncpg is an optional dependency (`pip install 'allsource[postgres]'`), so this package imports it only
-through `driver()`.
+asyncpg is an optional dependency, so this package imports it only through `driver()`.
 
 A server error or a lost connection before COMMIT is a definite failure, because the transaction rolls back.
 The outcome is unknown only if the connection breaks while COMMIT is in flight. `explain` cannot detect that
@@ -19,7 +18,7 @@ from allsource.storage.postgres.target import Target
 _TRANSACTION_TIMEOUT = "25P04"
 _POOLER_REFUSALS = ("unsupported startup parameter", "no such database", "password authentication failed")
 """PgBouncer gives all its errors the SQLSTATE of a broken connection."""
-MISSING_DRIVER = "the PostgreSQL driver is not installed; run: pip install 'allsource[postgres]'"
+MISSING_DRIVER = "the PostgreSQL driver is not installed; run: pip install asyncpg"
 
 
 def driver() -> ModuleType:

@@ -163,5 +163,5 @@ def test_a_wrong_destination_or_selection_changes_nothing(cli, client, tmp_path,
         assert cli("export", "--format", "parquet", *arguments)[0] in (1, 2)
     assert (cli("export", "events")[0], cli("export", "new.parquet")[0]) == (2, 2)
     monkeypatch.setattr(export, "find_spec", lambda name: None)
-    assert "allsource[parquet]" in cli("export", "--format", "parquet", "new")[1]
+    assert "pip install pyarrow" in cli("export", "--format", "parquet", "new")[1]
     assert set(tmp_path.rglob("*")) == before

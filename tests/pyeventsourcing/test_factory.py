@@ -118,7 +118,7 @@ def test_a_missing_library_error_says_what_to_install() -> None:
     run = subprocess.run(
         [sys.executable, "-c", WITHOUT_THE_LIBRARY], capture_output=True, text=True, check=False
     )
-    assert "pip install 'allsource[eventsourcing]'" in run.stderr.splitlines()[-1]
+    assert "pip install 'eventsourcing>=9.5,<11'" in run.stderr.splitlines()[-1]
 
 
 def test_unavailable_snapshots_do_not_prevent_saving_and_loading(

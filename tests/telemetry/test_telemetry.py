@@ -203,4 +203,4 @@ def test_other_modules_do_not_import_telemetry() -> None:
 def test_a_missing_dependency_says_what_to_install() -> None:
     line = "import sys; sys.modules['opentelemetry'] = None; import allsource.telemetry"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=False)
-    assert "pip install 'allsource[otel]'" in run.stderr
+    assert "pip install opentelemetry-api" in run.stderr

@@ -634,7 +634,7 @@ async def test_tags_and_marks_can_be_queried_in_sql(postgres_url: str) -> None:
 async def test_a_missing_driver_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     events = open_repository("postgresql://me@localhost/shop")
-    with pytest.raises(StorageFault, match=r"^[^\n]*pip install 'allsource\[postgres\]'$"):
+    with pytest.raises(StorageFault, match=r"^[^\n]*pip install asyncpg$"):
         await events.__aenter__()
 
 

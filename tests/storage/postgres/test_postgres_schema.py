@@ -219,7 +219,7 @@ async def test_a_missing_database(target: Target) -> None:
 
 def test_a_missing_driver_error_says_in_one_line_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
-    with pytest.raises(StorageFault, match=r"^[^\n]*pip install 'allsource\[postgres\]'$"):
+    with pytest.raises(StorageFault, match=r"^[^\n]*pip install asyncpg$"):
         driver()
 
 

@@ -561,7 +561,7 @@ def test_an_address_with_a_fragment_is_rejected_without_showing_the_password() -
 
 def test_a_missing_driver_error_says_in_one_line_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
-    with pytest.raises(StorageFault, match=r"^[^\n]*pip install 'allsource\[postgres\]'$"):
+    with pytest.raises(StorageFault, match=r"^[^\n]*pip install asyncpg$"):
         open_storage(backend="postgres", dsn="postgresql://me@localhost/x", node_id="n1")
 
 
