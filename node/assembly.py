@@ -390,6 +390,8 @@ class Parts:
                 self._metrics, participation.view.samples(), participation.view.storage_properties()
             ),
             readiness=participation.waits_for,
+            partial_readiness=participation.waits_for_in_part,
+            stop_readiness=participation.view.stop_waits_for,
             answered=self._instruments.http_answered,
             checkpoints=checkpoints,
             scavenging=Scavenging(node_id, self._member, checkpoints),

@@ -93,6 +93,10 @@ class Participation:
         """The reasons why this node is not ready, one sentence each."""
         return self._why_not_joined() or self.view.waits_for()
 
+    def waits_for_in_part(self) -> list[str]:
+        """The reasons why this node cannot serve even some partitions, one sentence each."""
+        return self._why_not_joined() or self.view.waits_for_in_part()
+
     def _why_not_joined(self) -> list[str]:
         if conflict := self._bootstrap.conflict:
             return [conflict, *map(self._why_not_met, self.peer_errors)]

@@ -1,4 +1,4 @@
-"""The data behind `GET /v1/cluster`, `/metrics` and `/health/ready`.
+"""The data behind `GET /v1/cluster`, `/metrics` and the health probes.
 
 Everything is *this node's* view. Leaders and terms come from its own replicas, or from the leaders'
 heartbeats. Commit indexes and positions are those of its own replicas, and 0 for a partition that it does
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, TypeVar
@@ -16,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from allsource.cluster.consensus.group import Group
+from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.reassignment import Reassignment
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
@@ -64,6 +66,10 @@ STATUS_CACHE_US = 10_000
 """How long a description of the cluster is cached, unless something changes."""
 BEHIND_MAX = 1_000
 """The most entries, over all partitions, that a ready node may lack. A busy follower always lacks some."""
+
+_NOT_JOINED = "this node has not joined the cluster yet"
+_LEAVING = "this node is shutting down"
+_SERVES_NOTHING = "this node knows no leader of any partition, so it serves nothing"
 
 _T = TypeVar("_T")
 
@@ -137,6 +143,8 @@ class NodeStatus:
         """Returns the approximate size of this node's store, or 0 if the backend does not report it."""
         self._has_caught_up = False
         """Whether the node has caught up since it started. Later lag does not make it unready."""
+        self._has_caught_up_in_part = False
+        """The same for the partitions that can have a leader."""
 
     def met(self, peer: str, incarnation: int, compiled: bool | None) -> None:
         """Record what a peer said about its current start in a handshake."""
@@ -261,27 +269,20 @@ class NodeStatus:
         member = self._member()
         return member.core.moves() if member is not None else []
 
-    # -- /health/ready
+    # -- /health/ready and /health/stoppable
 
     def waits_for(self) -> list[str]:
         """The reasons why this node is not ready, one sentence each. Empty when it is ready."""
         member = self._member()
-        if member is None:
-            return ["this node has not joined the cluster yet"]
-        if member.service.is_leaving:
-            return ["this node is shutting down"]
-        replica = member.replica
-        faults = ["the disk is full: the log cannot be written"] if replica.stuck is not None else []
-        if self._remote is not None and (outage := self._remote.outage) is not None:
-            faults.append(f"the log cannot be written: {outage}")
+        if member is None or member.service.is_leaving:
+            return [_NOT_JOINED if member is None else _LEAVING]
+        replica, faults = member.replica, self._storage_faults(member)
         if leaderless := self._leaderless_faults(member):
             faults += leaderless
         elif not self._has_caught_up:
-            kept = [p for p in range(self._settings.partitions) if replica.hosts(p)]
-            behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
-            self._has_caught_up = behind <= BEHIND_MAX
-            if not self._has_caught_up:
-                faults.append(f"this node is catching up after its start: it lacks {behind} entries")
+            behind = self._lag_faults(member)
+            self._has_caught_up = not behind
+            faults += behind
         faults += [
             f"partition {partition} is damaged here, and "
             f"{'served by its peers' if replica.core.leader_of(partition) else 'nobody serves it'}: {found}"
@@ -290,6 +291,83 @@ class NodeStatus:
         if member.scrub.unrepairable:
             faults.append(f"this node's metadata is corrupt: {member.scrub.unrepairable}")
         return faults
+
+    def waits_for_in_part(self) -> list[str]:
+        """The reasons why this node cannot serve even some partitions. A partition that is corrupt or has
+        no quorum is no reason: it would take every node that has a replica out of a load balancer."""
+        member = self._member()
+        if member is None or member.service.is_leaving:
+            return [_NOT_JOINED if member is None else _LEAVING]
+        faults, unavailable = self._storage_faults(member), self._unavailable(member)
+        if len(unavailable) == self._settings.partitions:
+            faults.append(_SERVES_NOTHING)
+        elif not self._has_caught_up_in_part:
+            # Without the leader, this node does not know how much it lacks.
+            awaited = [p for p in unavailable if p in member.core.groups and self._can_elect(member, p)]
+            behind = [_no_leader(awaited)] if awaited else self._lag_faults(member)
+            self._has_caught_up_in_part = not behind
+            faults += behind
+        return faults
+
+    def stop_waits_for(self) -> list[str]:
+        """The reasons to keep this node running for now, one sentence for each peer that must return or
+        catch up first.
+
+        A partition is a reason only if waiting can help it. So it is none if it needs every voter anyway,
+        or has lost its quorum already.
+        """
+        member = self._member()
+        if member is None:
+            return []
+        core, newest = member.core, self._map()
+        lags = member.activity.lags([core.leader_of(p) for p in range(newest.control + 1)])
+        behind = sum(map(Counter, lags), Counter[str]())
+        staying = {
+            node.id
+            for node in newest.members
+            if node.id != self._node_id
+            and core.detector.is_up(node.id)
+            and core.registry.readiness(node.id) is not Readiness.LEAVES
+            and behind[node.id] <= BEHIND_MAX
+        }
+        needed: Counter[str] = Counter()
+        for partition, group in core.groups.items():
+            voters = group.log.configuration
+            others = {name for name in (*voters.voters, *voters.outgoing) if node_of(name) != self._node_id}
+            current = {name for name in others if node_of(name) in staying & lags[partition].keys()}
+            can_help = has_majority(voters, others) and self._can_elect(member, partition)
+            if can_help and not has_majority(voters, current):
+                needed.update({node_of(name) for name in others - current})
+        return [
+            f"{pluralize(count, 'partition needs', 'partitions need')} this node for a quorum until"
+            f" {peer} is up and has caught up"
+            for peer, count in sorted(needed.items())
+        ]
+
+    def _storage_faults(self, member: ServingNode) -> list[str]:
+        faults = ["the disk is full: the log cannot be written"] if member.replica.stuck is not None else []
+        if self._remote is not None and (outage := self._remote.outage) is not None:
+            faults.append(f"the log cannot be written: {outage}")
+        return faults
+
+    def _lag_faults(self, member: ServingNode) -> list[str]:
+        replica = member.replica
+        kept = [p for p in range(self._settings.partitions) if replica.hosts(p)]
+        behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
+        fault = f"this node is catching up after its start: it lacks {behind} entries"
+        return [fault] if behind > BEHIND_MAX else []
+
+    def _can_elect(self, member: ServingNode, partition: int) -> bool:
+        """Whether a majority of a hosted partition's voters is intact and not down."""
+        core = member.core
+        voters = core.groups[partition].log.configuration
+        intact = {
+            name
+            for name in (*voters.voters, *voters.outgoing)
+            if core.detector.state(node_of(name)) != DOWN
+            and partition not in core.damaged.get(node_of(name), ())
+        }
+        return has_majority(voters, intact)
 
     def _unavailable(self, member: ServingNode | None) -> list[int]:
         """The data partitions, hosted here or not, for which this node knows no live leader."""
@@ -304,8 +382,7 @@ class NodeStatus:
         here = [p for p in unavailable if p in member.core.groups and p not in lost]
         faults = []
         if here:
-            count = pluralize(len(here), "partition")
-            faults.append(f"no leader is known for {count} hosted here: {_listed(here)}")
+            faults.append(_no_leader(here))
         if lost:
             count = pluralize(len(lost), "partition has", "partitions have")
             faults.append(
@@ -313,7 +390,7 @@ class NodeStatus:
                 " If every earlier replica is lost, see allsource unsafe-recover"
             )
         if not faults and len(unavailable) == self._settings.partitions:
-            faults.append("this node knows no leader of any partition, so it serves nothing")
+            faults.append(_SERVES_NOTHING)
         return faults
 
     @property
@@ -407,6 +484,10 @@ def _is_led(member: ServingNode, partition: int) -> bool:
     if partition in member.core.groups:
         return leader is not None
     return registry.is_healthy(leader or "") or any(registry.leader_hints.of(partition))
+
+
+def _no_leader(hosted: list[int]) -> str:
+    return f"no leader is known for {pluralize(len(hosted), 'partition')} hosted here: {_listed(hosted)}"
 
 
 def _listed(partitions: Iterable[int]) -> str:

@@ -8,7 +8,7 @@ can be added up, even if the nodes' clocks differ.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter, sub
 
 from structlog.typing import FilteringBoundLogger
@@ -178,8 +178,12 @@ class ActivityRecorder:
             samples=[TrafficSample(self._ms(row.at), row.nodes) for row in rows],
             initial=InitialState(initial_ms, leaders, states),
             changes=changes,
-            lag=[] if redacted else self._lag.of(timeline.leaders, self._replica.core.detector.is_up),
+            lag=[] if redacted else self.lags(timeline.leaders),
         )
+
+    def lags(self, leaders: Sequence[str | None]) -> list[dict[str, int]]:
+        """By partition, how many entries each replica lacks, if these nodes lead (`lag`)."""
+        return self._lag.of(leaders, self._replica.core.detector.is_up)
 
     def continues(self, cursor: str) -> bool:
         """Whether `report` would return only what is new since this cursor."""

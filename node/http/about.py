@@ -18,7 +18,7 @@ from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.schema import Limits
 from allsource.node.admission.grants import ROLES, Grant, Role
 from allsource.node.admission.users import WITH_CLIENT_SECRET, WITH_CLUSTER_SECRET
-from allsource.node.http import shapes
+from allsource.node.http import schemas, shapes
 from allsource.node.http.callers import Caller, Callers, caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.errors import RETRY_AFTER_S
@@ -26,12 +26,18 @@ from allsource.node.http.openapi import asyncapi
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
 from allsource.node.http.openapi.document import document
-from allsource.node.http.operations import Operation, Returns, handlers_of
+from allsource.node.http.operations import Operation, Parameter, Returns, handlers_of
 from allsource.node.http.proxies import Proxies
+from allsource.node.http.queries import Query
 from allsource.node.http.responses import JSON_TYPE, Answer, answer, respond
 
 METRICS_EFFORT = 32 << 10
 """The cost of rendering `/metrics` (about 4 ms) in bytes parsed: two scrapes per loop iteration."""
+
+_PARTIAL = Parameter(
+    "partial", "query", "Whether it is enough that the node can serve some partitions.", schemas.FLAG
+)
+"""A parameter instead of a route, so that a probe also works on an older node, which ignores it."""
 
 AuthMode = Literal["off", "optional", "required"]
 Credential = Literal["none", "token", "certificate", "client_secret", "cluster_secret"]
@@ -66,6 +72,8 @@ class NodeRoutes:
 
     callers: Callers | None
     readiness: Callable[[], Sequence[str]]
+    partial_readiness: Callable[[], Sequence[str]]
+    stop_readiness: Callable[[], Sequence[str]]
     metrics_render: Callable[[], tuple[bytes, str]]
 
     @Operation("GET /v1/me", "describeCaller", {200: Returns("The caller.", Me)})
@@ -93,15 +101,26 @@ class NodeRoutes:
             200: Returns("The node is ready.", shapes.Health, {"status": "ready"}),
             503: Returns("`not_ready`: `missing` lists what the node is waiting for.", shapes.NotReady),
         },
+        parameters=(_PARTIAL,),
         is_public=True,
     )
     async def ready(self, request: web.Request) -> web.Response:
         """Readiness probe."""
-        missing = list(self.readiness())
-        if not missing:
-            return respond(request, {"status": "ready"})
-        body = {"error": "not_ready", "message": "; ".join(missing), "definite": True, "missing": missing}
-        return respond(request, body, 503, {"Retry-After": str(RETRY_AFTER_S)})
+        readiness = self.partial_readiness if Query(request).flag("partial") else self.readiness
+        return _probe_response(request, "ready", readiness())
+
+    @Operation(
+        "GET /health/stoppable",
+        "isStoppable",
+        {
+            200: Returns("There is no reason to wait.", shapes.Health, {"status": "stoppable"}),
+            503: Returns("`not_ready`: `missing` lists the peers to wait for.", shapes.NotReady),
+        },
+        is_public=True,
+    )
+    async def stoppable(self, request: web.Request) -> web.Response:
+        """Ask whether the node can stop now without costing a partition its quorum."""
+        return _probe_response(request, "stoppable", self.stop_readiness())
 
     @Operation("GET /metrics", "readMetrics", {200: Returns("The metrics.", "text/plain")}, role="ops")
     async def metrics(self, request: web.Request) -> web.Response:
@@ -168,6 +187,13 @@ class ApiRoutes:
     async def subscriptions(self, request: web.Request) -> web.Response:
         """Read the description of subscription messages."""
         return answer(self._asyncapi_under(self._proxies.forwarded(request).prefix), JSON_TYPE)
+
+
+def _probe_response(request: web.Request, status: str, missing: Sequence[str]) -> web.Response:
+    if not missing:
+        return respond(request, {"status": status})
+    body = {"error": "not_ready", "message": "; ".join(missing), "definite": True, "missing": list(missing)}
+    return respond(request, body, 503, {"Retry-After": str(RETRY_AFTER_S)})
 
 
 def _describe(caller: Caller, mode: AuthMode) -> Me:

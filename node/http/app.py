@@ -79,6 +79,8 @@ def make_app(
     limits: Limits,
     metrics_render: Callable[[], tuple[bytes, str]],
     readiness: Callable[[], Sequence[str]],
+    partial_readiness: Callable[[], Sequence[str]] = list,
+    stop_readiness: Callable[[], Sequence[str]] = list,
     answered: Callable[[int], None] = lambda status: None,
     checkpoints: Checkpoints | None = None,
     secrets: Sequence[str] = (),
@@ -104,6 +106,7 @@ def make_app(
 
     - `metrics_render` returns a body and its content type.
     - `readiness` returns one sentence for each thing that the node still waits for; none means ready.
+      `partial_readiness` does so for serving some partitions, and `stop_readiness` for stopping the node.
     - `answered` is called with the status of each response.
     - `checkpoints` enables `/v1/checkpoints`, and `backups` enables `/v1/backup`.
     - `scavenging` enables `/v1/scavenge`.
@@ -150,7 +153,7 @@ def make_app(
         routes.append(ScavengeRoutes(scavenging, audit))
     if secrets:
         routes.append(MembershipRoutes(secrets, controller, audit, check_old_node))
-    routes.append(NodeRoutes(callers, readiness, metrics_render))
+    routes.append(NodeRoutes(callers, readiness, partial_readiness, stop_readiness, metrics_render))
     handlers = {handler: operation for some in routes for handler, operation in handlers_of(some).items()}
     api = ApiRoutes(handlers.values(), limits, partitions, proxies, requires_auth=callers is not None)
     app.add_routes(starmap(route_of, (handlers | handlers_of(api)).items()))

@@ -205,7 +205,7 @@ class Index(TypedDict):
 class Health(TypedDict):
     """The response of a probe."""
 
-    status: Annotated[str, Meta(extra_json_schema={"enum": ["live", "ready"]})]
+    status: Annotated[str, Meta(extra_json_schema={"enum": ["live", "ready", "stoppable"]})]
 
 
 class Error(TypedDict):

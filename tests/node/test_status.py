@@ -169,7 +169,10 @@ async def test_a_node_is_ready_once_it_has_caught_up(monkeypatch: pytest.MonkeyP
             view = cluster.views["n3"]
             await until(lambda: not any("leader" in why for why in view.waits_for()), "leaders")
             assert ["catching up" in why for why in view.waits_for()] == [True]
-        await until(lambda: view.is_ready)
+            assert view.waits_for_in_part() == view.waits_for()
+            await until(lambda: ["n3" in why for why in cluster.views["n1"].stop_waits_for()] == [True])
+        await until(lambda: view.is_ready and not view.waits_for_in_part())
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
         cluster.members["n3"].core.groups[0].leader_commit += 9
         assert view.is_ready, "it may fall behind later, and serves all the same"
 
@@ -180,7 +183,53 @@ async def test_a_leaving_node_is_not_ready() -> None:
         view = cluster.views["n1"]
         await until(lambda: view.is_ready)
         cluster.members["n1"].service.stop_accepting()
-        assert view.waits_for() == ["this node is shutting down"]
+        assert view.waits_for() == view.waits_for_in_part() == ["this node is shutting down"]
+
+
+async def test_survivors_are_partly_ready_while_some_partition_has_a_quorum() -> None:
+    async with Cluster(5, replication_factor=3) as cluster:
+        *down, survivor = cluster.map.nodes_of(0)
+        for node in down:
+            cluster.kill(node)
+        await until(lambda: not cluster.views[survivor].is_ready)
+        cluster.kill(survivor)  # it need not have been ready before
+        cluster.start(survivor)
+        await until(lambda: not any(cluster.views[node].waits_for_in_part() for node in cluster.members))
+        assert not cluster.views[survivor].is_ready
+        for node in cluster.members.keys() - {survivor}:
+            cluster.kill(node)
+        await until(cluster.views[survivor].waits_for_in_part)
+
+
+async def test_a_node_is_stoppable_unless_a_quorum_depends_on_it() -> None:
+    async with Cluster(3) as cluster:
+        reasons = cluster.views["n1"].stop_waits_for
+        await until(lambda: not reasons())
+        cluster.members["n2"].driver.hand_over()
+        await until(lambda: ["n2" in why for why in reasons()] == [True], "n2 to announce its shutdown")
+        cluster.kill("n2")
+        await until(lambda: cluster.views["n1"].describe()["nodes"][1]["state"] == "down")
+        await until(lambda: ["n2" in why for why in reasons()] == [True])
+        cluster.kill("n3")
+        await until(lambda: not reasons(), "the quorum to be lost anyway")
+
+
+@pytest.mark.parametrize(("nodes", "down"), [(1, ()), (2, ()), (5, ("n5",))])
+async def test_a_node_is_stoppable_if_waiting_gains_nothing(nodes: int, down: tuple[str, ...]) -> None:
+    async with Cluster(nodes, replication_factor=nodes) as cluster:
+        for node in down:
+            cluster.kill(node)
+        await until(lambda: sampled(cluster.views["n1"], "partitions_unavailable") == 0)
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
+
+
+async def test_a_corrupt_replica_keeps_its_peers_running_and_its_node_partly_ready() -> None:
+    async with Cluster(3) as cluster:
+        await until(lambda: not cluster.views["n1"].stop_waits_for())
+        cluster.members["n2"].driver.quarantine(0, Corrupt("a bad record"))
+        await until(lambda: not cluster.views["n2"].is_ready)
+        await until(lambda: ["n2" in why for why in cluster.views["n1"].stop_waits_for()] == [True])
+        await until(lambda: not cluster.views["n2"].waits_for_in_part())
 
 
 async def test_a_node_without_replicas_that_knows_no_leader_is_not_ready() -> None:

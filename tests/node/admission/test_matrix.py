@@ -37,7 +37,7 @@ from tests.support.tokens import CLIENT_KEY, KEY, bearer, watcher
 from tests.toy_service import ToyService
 from tests.waiting import until
 
-PROBES = {"GET /health/live", "GET /health/ready"}
+PROBES = {"GET /health/live", "GET /health/ready", "GET /health/stoppable"}
 OF_OPERATORS = (
     *(f"/v1/cluster/{change}" for change in ("apply", "remove", "replace", "join")),
     *("/v1/backup", "/v1/cut", "/v1/checkpoints", "/v1/scavenge", "/metrics"),
