@@ -19,7 +19,7 @@ import ctypes
 import os
 import re
 import shutil
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import cache, wraps
 from pathlib import Path
@@ -31,7 +31,6 @@ from rocksdict import AccessType, DbClosedError, DBRecoveryMode, Rdict, WriteBat
 
 from allsource.storage.files.checkpoint import NO_LINKS
 from allsource.storage.files.disk_full import disk_full, means_full
-from allsource.storage.files.durable import fsync_directory
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import (
     BEGIN_ANEW,
@@ -59,7 +58,7 @@ from allsource.storage.rocksdb.keys import (
     TAGS,
 )
 from allsource.storage.rocksdb.options import RocksOptions, database_options, family_options
-from allsource.storage.rocksdb.wal import check_logs
+from allsource.storage.rocksdb.wal import check_logs, cut_logs, link_files
 
 _REPLACE = f"`allsource verify` shows what is damaged; {BEGIN_ANEW}"
 """Advice for a corrupt database that does not open."""
@@ -91,13 +90,18 @@ class Database:
     because the hot path calls their `get` directly."""
 
     def __init__(
-        self, path: Path, options: RocksOptions, *, read_only: bool = False, without: Collection[Path] = ()
+        self,
+        path: Path,
+        options: RocksOptions,
+        *,
+        read_only: bool = False,
+        cuts: Mapping[Path, int] | None = None,
     ) -> None:
         """Open or create the database. Raises `StorageFault` or a subclass. With `read_only`, write nothing
-        below `path`, and ignore the files in `without`."""
+        below `path`, and read the log files in `cuts` only up to those sizes."""
         protect_from_children(self)
         self.path = path
-        self._links = _link_files(path, without) if read_only else None
+        self._links = _link_files(path, cuts or {}) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._family_options = family_options(options)
         try:
@@ -216,9 +220,8 @@ def _close(family: Rdict) -> None:
             raise
 
 
-def _link_files(path: Path, without: Collection[Path]) -> TemporaryDirectory[str]:
-    """A temporary directory with a symbolic link to each file of a database. rocksdict writes its settings
-    into the directory that it opens, even in read-only mode."""
+def _link_files(path: Path, cuts: Mapping[Path, int]) -> TemporaryDirectory[str]:
+    """A temporary directory in which to open a database read-only."""
     try:
         links = TemporaryDirectory(prefix=_LINKS)
     except OSError as error:
@@ -226,9 +229,7 @@ def _link_files(path: Path, without: Collection[Path]) -> TemporaryDirectory[str
             f"reading {path} needs a temporary directory ({error}); set TMPDIR to a writable one",
             path=str(path),
         ) from error
-    for file in path.iterdir():
-        if file.suffix != ".json" and file not in without:
-            Path(links.name, file.name).symlink_to(file.absolute())
+    link_files(path, Path(links.name), cuts)
     return links
 
 
@@ -241,17 +242,14 @@ def open_recovered(
     replay = check_logs(path, mark.sequence)
     if read_only or replay.last_sequence < mark.sequence:
         # Recovery rewrites the MANIFEST. Failing before that lets an operator put a lost file back.
-        database = Database(path, options, read_only=True, without=replay.unsynced)
+        database = Database(path, options, read_only=True, cuts=replay.cuts)
         _check_end(database, mark, path)
         if read_only:
             return database
         database.close()
     aside = path.with_name("wal-before-recovery")
     _back_up_logs(path, aside)
-    if replay.unsynced:
-        for log in reversed(replay.unsynced):
-            log.unlink()
-        fsync_directory(path)
+    cut_logs(replay.cuts)
     database = Database(path, options)
     _check_end(database, mark, aside)
     shutil.rmtree(aside, ignore_errors=True)
@@ -265,7 +263,7 @@ def opens_without_indexes(path: Path, options: RocksOptions) -> bool:
     strict.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
     on_disk = options_on_disk(path, family_options(options))
     families = {name: on_disk[name] for name in on_disk if role_of(name) in (EVENTS, META)}
-    with _link_files(path, ()) as links:
+    with _link_files(path, {}) as links:
         try:
             Rdict(links, strict, families, access_type=AccessType.read_only(False)).close()
         except Exception:

@@ -45,7 +45,7 @@ from allsource.storage.rocksdb.database import Database, fault_of
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions, database_options
 from allsource.storage.rocksdb.pressure import Pressure
-from allsource.storage.rocksdb.wal import check_logs
+from allsource.storage.rocksdb.wal import check_logs, link_files
 
 BATCH_BYTES = 1 << 20
 _STAGE, _MOVING = "migration", "moving"
@@ -254,11 +254,9 @@ class _OldDatabase:
         read-only, so it opens symbolic links to the files."""
         self._path = source.database
         with closing(SyncedMark(source.synced, read_only=True)) as synced:
-            unsynced = check_logs(source.database, synced.sequence).unsynced
+            cuts = check_logs(source.database, synced.sequence).cuts
         links.mkdir()
-        for file in source.database.iterdir():
-            if not file.is_dir() and file.suffix != ".json" and file not in unsynced:
-                (links / file.name).symlink_to(file.absolute())
+        link_files(source.database, links, cuts)
         families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(links))}
         db = Rdict(str(links), database_options(options), families, access_type=AccessType.read_only(False))
         cleanup.callback(db.close)

@@ -8,6 +8,10 @@ first fault, and only in a database that was written with the option. So this mo
     MANIFEST   the oldest log file that is still needed, and the newest one that a flush started
     N.log      the first and the last sequence number; the files must form one unbroken chain
 
+A file can also have a hole inside. A power cut keeps any subset of the unsynced pages, and the others may
+read as zeros. Zeros in a fragment fail its checksum, which ends RocksDB's replay. At zeros in place of a
+fragment's header, however, RocksDB silently continues with the next block. The file is therefore cut there.
+
 Both kinds of file consist of 32 KiB blocks that hold fragments of records. Checksums are left to RocksDB.
 The formats are those of RocksDB 9.8.4, which the pinned version of rocksdict contains.
 """
@@ -17,11 +21,12 @@ from __future__ import annotations
 import os
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from allsource.storage.files.durable import fsync_directory, write_durably
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 
 BLOCK_BYTES = 32 << 10
@@ -43,9 +48,8 @@ class Replay(NamedTuple):
 
     last_sequence: int
     """Where the database ends, if every checksum is correct."""
-    unsynced: list[Path]
-    """Log files after a gap that a power cut left. Nothing in them was acknowledged, and replaying them
-    would leave a hole."""
+    cuts: dict[Path, int]
+    """How many bytes of a log file precede the first hole, for each file that has more. Oldest first."""
 
 
 class _Manifest(NamedTuple):
@@ -78,9 +82,11 @@ def check_logs(database: Path, synced: int) -> Replay:
     if not has_oldest:
         raise _lost(database, "the oldest write-ahead log file or the MANIFEST was damaged or removed")
     end: int | None = None
-    unsynced: list[Path] = []
+    cuts: dict[Path, int] = {}
     for at, (number, path) in enumerate(logs):
-        span = _sequences(path)
+        span, hole = _read_log(path)
+        if hole is not None:
+            cuts[path] = hole
         if not span:
             if number < manifest.newest_flush:  # RocksDB never replaces an empty log file
                 raise _lost(database, f"the write-ahead log file {path.name} is truncated")
@@ -90,11 +96,34 @@ def check_logs(database: Path, synced: int) -> Replay:
         elif span.start <= synced + 1 or number <= manifest.newest_flush:
             raise _lost(database, f"the write-ahead log file before {path.name} is missing or truncated")
         else:
-            unsynced = [later for _, later in logs[at:]]
+            cuts |= {later: 0 for _, later in logs[at:]}
             break
     if end is not None and end < manifest.last_sequence:
         raise _lost(database, f"the write-ahead log files end at write {end}, before the newest table does")
-    return Replay(manifest.last_sequence if end is None else end, unsynced)
+    return Replay(manifest.last_sequence if end is None else end, cuts)
+
+
+def cut_logs(cuts: Mapping[Path, int]) -> None:
+    """Durably shorten log files. Each is replaced, so that a hard link to it keeps all its bytes."""
+    for log, size in reversed(list(cuts.items())):
+        _copy_start(log, size, shorter := log.with_suffix(".cut"))
+        shorter.replace(log)
+        fsync_directory(log.parent)
+
+
+def link_files(database: Path, links: Path, cuts: Mapping[Path, int]) -> None:
+    """Fill a directory with symbolic links to the files of a database, as `cut_logs` would leave them.
+    rocksdict writes its settings into the directory that it opens, even in read-only mode."""
+    for file in database.iterdir():
+        if file in cuts:
+            _copy_start(file, cuts[file], links / file.name)
+        elif file.suffix != ".json" and not file.is_dir():
+            (links / file.name).symlink_to(file.absolute())
+
+
+def _copy_start(source: Path, size: int, target: Path) -> None:
+    with source.open("rb") as file:
+        write_durably(target, file.read(size))
 
 
 def _lost(database: Path, what: str) -> Corrupt:
@@ -114,7 +143,7 @@ def _read_manifest(database: Path) -> _Manifest:
         raise _lost(database, f"the file {path.name} is missing")
     highest = dict.fromkeys(_NUMBERS, 0)
     with path.open("rb") as file:
-        for record in _records(file, 0):
+        for record, _ in _records(file):
             for tag, value in _leading_numbers(record):
                 highest[tag] = max(highest[tag], value)
     return _Manifest(
@@ -146,32 +175,26 @@ def _varint(raw: bytes, at: int) -> tuple[int, int]:
     return value, len(raw)
 
 
-def _sequences(log: Path) -> range:
-    """The sequence numbers of the complete records in a log file. Reads only its start and its end."""
+def _read_log(log: Path) -> tuple[range, int | None]:
+    """The sequence numbers of the records before the first zeros or malformed fragment. If another block
+    follows that place, also the offset at which those records end."""
+    first = stop = size = 0
     with log.open("rb") as file:
-        first = next(_batches(file, 0), None)
-        if first is None:
-            return range(0)
-        blocks, tail = os.fstat(file.fileno()).st_size // BLOCK_BYTES, 1
-        while not (last := list(_batches(file, max(blocks - tail, 0)))):
-            tail *= 2
-    return range(first.start, max(first.stop, *(batch.stop for batch in last)))
+        for record, end in _records(file):
+            size = end
+            if len(record) >= _BATCH.size:
+                sequence, count = _BATCH.unpack_from(record)
+                if count:
+                    first, stop = first if stop else sequence, max(stop, sequence + count)
+        return range(first, stop), size if file.read(1) else None
 
 
-def _batches(file: BinaryIO, block: int) -> Iterator[range]:
-    for record in _records(file, block):
-        if len(record) >= _BATCH.size:
-            sequence, count = _BATCH.unpack_from(record)
-            if count:
-                yield range(sequence, sequence + count)
-
-
-def _records(file: BinaryIO, block: int) -> Iterator[bytes]:
-    """The complete records that start in this block or later, up to padding or a malformed fragment."""
-    file.seek(block * BLOCK_BYTES)
+def _records(file: BinaryIO) -> Iterator[tuple[bytes, int]]:
+    """Each complete record and the offset of its end, up to zeros or a malformed fragment. The blocks after
+    that stay unread."""
     fragments: list[bytes] = []
     while raw := file.read(BLOCK_BYTES):
-        at = 0
+        block, at = file.tell() - len(raw), 0
         while at + _FRAGMENT.size <= len(raw):
             _, length, kind = _FRAGMENT.unpack_from(raw, at)
             start = at + _FRAGMENT.size
@@ -183,7 +206,7 @@ def _records(file: BinaryIO, block: int) -> Iterator[bytes]:
             elif fragments:
                 fragments.append(raw[start:at])
             if fragments and kind in (_FULL, _LAST):
-                yield b"".join(fragments)
+                yield b"".join(fragments), block + at
                 fragments = []
 
 
@@ -204,9 +227,9 @@ class Padding:
     Two properties make this safe:
 
     * The zeros are written with `O_APPEND`, so they never replace a record, whichever file is current.
-    * They end with the block. Recovery skips from zeros to the next block, so it could skip a record
-      that a power cut lost and replay a later one. A record in the next block still requires the file to
-      grow, as it does without padding.
+    * If a power cut leaves zeros in place of a record, `check_logs` ends the log there.
+
+    The zeros end with the block, so that a log which is merely padded needs no cut.
     """
 
     def __init__(self, database: Path) -> None:
