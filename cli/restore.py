@@ -119,6 +119,8 @@ def restore(
     The new data directories must be empty or missing. The new cluster has its own id and the nodes of its
     config file. The number of nodes can change; the number of partitions cannot. To keep using
     certificates, users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster.
+
+    If the command is interrupted, run it again: it resumes if the input and the config file are the same.
     """
     require_rocksdb()
     from allsource.cli.backup.restoring import BackupRestore
@@ -157,18 +159,23 @@ def restore(
             note(f"warning: {warning}")
         founding, offset = founding_map(settings), offset_above(highest)
         voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
-        done = list(
-            track(
-                restoring.run(places, settings.cluster_id, founding.replicas, voters=voters, meta=meta),
-                "restoring",
-                settings.partitions,
-                console=Console(stderr=True),
-                disable=archive is not None or not sys.stderr.isatty(),
-                transient=True,
+        try:
+            done = list(
+                track(
+                    restoring.run(places, settings.cluster_id, founding.replicas, voters=voters, meta=meta),
+                    "restoring",
+                    settings.partitions,
+                    console=Console(stderr=True),
+                    disable=archive is not None or not sys.stderr.isatty(),
+                    transient=True,
+                )
             )
-        )
+        except (OSError, KeyboardInterrupt):
+            same = "" if archive is None else f" with --backup {backup_id}"
+            note(f"allsource: the restore is unfinished; run the command again{same} to resume it")
+            raise
     events, point = sum(part.events for part in done), restoring.point
-    omitted = sum(part.omitted for part in done)
+    omitted, resumed = sum(part.omitted for part in done), sum(part.resumed for part in done)
     rewound = sorted({group for part in done for group in part.rewound})
     suspended = restoring.retention.policies
     obstacles = list(_missing_prerequisites(settings, file, [place.node_id for place in places]))
@@ -180,6 +187,7 @@ def restore(
                 "consistent_cut": not point.no_cut,
                 "no_cut_because": point.no_cut or None,
                 "omitted_events": omitted,
+                "resumed_events": resumed,
                 "rewound_groups": rewound,
                 "suspended_policies": [policy.as_json() for policy in suspended],
                 "missing": [gap._asdict() for gap in missing],
@@ -198,6 +206,8 @@ def restore(
             " including deleted ones and system records) into"
             f" {', '.join(str(p.path) for p in places)}"
         )
+        if resumed:
+            say(f"resumed an interrupted restore, which had written {pluralize(resumed, 'position')}")
         if archive is not None:
             others = f"; restore the other nodes with --backup {backup_id}" if wanted else ""
             say(f"from backup {backup_id}{others}")

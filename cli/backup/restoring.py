@@ -218,10 +218,15 @@ class BackupRestore(Restore):
     def _stored_events(self, partition: int) -> int:
         return self.manifest.end(partition).next_position - 1
 
-    def _committed(self, partition: int) -> Iterator[list[Entry]]:
+    def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
         last, total = self.point.ends[partition], max(1, self.manifest.events)
+        written = after.index if after else 0
+        self._events_read += after.next_position - 1 if after else 0
         for segment in self._segments(partition):
-            entries = takewhile(lambda entry: entry.index <= last, self._entries(segment))
+            if min(segment.end.index, last) <= written:
+                continue
+            needed = takewhile(lambda entry: entry.index <= last, self._entries(segment))
+            entries = (entry for entry in needed if entry.index > written)
             while batch := list(islice(entries, _ENTRIES_AT_ONCE)):
                 events = sum(entry.count for entry in batch)
                 self._events_read += events

@@ -8,7 +8,7 @@ is opened::
                   checkpoint also the checkpoint marker
     LOCK          locked (flock) by the writer, which stores its pid in it; readers take a shared lock
     SYNCED        how far the storage is known to be synced (`storage.files.synced`)
-    RESTORING     present while the directory is filled from checkpoints
+    RESTORING     present until a restore is complete; identifies what the restore writes
     DAMAGED       present if a corrupt database block was found; describes the corruption
     db/           the backend's files
     checkpoints/  the node's checkpoints (`storage.files.checkpoint`)
@@ -191,6 +191,8 @@ def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
     """
     _refuse_unfinished(path)
     with explained(path, "use"):
+        if (path / RESTORING).exists():
+            raise _half_restored(path)
         if read_format(path) is None:
             raise ForeignDirectory(
                 f"{path} is not a data directory of allsource (it has no file {FORMAT});"
@@ -212,8 +214,6 @@ def claim_to_read(path: Path, *, cluster_id: str, node_id: str, partitions: int)
     """Claim this node's existing directory read-only. Rejects what `claim_directory` rejects."""
     directory = claim_existing(path, read_only=True)
     try:
-        if (path / RESTORING).exists():
-            raise _half_restored(path)
         _refuse_checkpoint(path, directory.format)
         _check_owner(path, directory.format, cluster_id, node_id, partitions)
     except BaseException:
@@ -224,8 +224,7 @@ def claim_to_read(path: Path, *, cluster_id: str, node_id: str, partitions: int)
 
 def _half_restored(path: Path) -> ForeignDirectory:
     return ForeignDirectory(
-        f"{path} was being restored from checkpoints, and the restore did not finish; run `allsource"
-        " restore` again",
+        f"{path} holds a restore that did not finish; run `allsource restore` again",
         path=str(path),
     )
 
@@ -332,8 +331,8 @@ def _check_owner(path: Path, format: Format, cluster_id: str, node_id: str, part
 #
 # A node that started with only some of the events could win an election against one that has all. The
 # directory therefore holds the marker file RESTORING from before the first write until every directory of
-# the new cluster is complete. `claim_directory` rejects a marked directory. Another restore empties it,
-# which is safe because it was never used.
+# the new cluster is complete. Only a restore can claim a marked directory. It continues there if it has the
+# same plan. Otherwise it empties the directory, which is safe because it was never used.
 
 
 def check_empty(paths: Sequence[Path], cluster_id: str) -> None:
@@ -362,19 +361,25 @@ def check_empty(paths: Sequence[Path], cluster_id: str) -> None:
         )
 
 
-def claim_to_restore(path: Path, cluster_id: str, node_id: str, partitions: int) -> DataDirectory:
-    """Claim an empty directory (`check_empty`) for this node, and mark it. Removes what an earlier attempt
-    left, or raises `DirectoryInUse` if that attempt is still running."""
+def claim_to_restore(
+    path: Path, cluster_id: str, node_id: str, partitions: int, plan: bytes, *, resumes: bool
+) -> DataDirectory:
+    """Claim an empty directory (`check_empty`) for this node, and mark it with `plan`, which identifies
+    everything that the restore writes. Removes what an earlier attempt left, unless this one `resumes` and
+    has the same plan. Raises `DirectoryInUse` if that attempt is still running."""
+    marker, content = path / RESTORING, b"%b %b\n" % (plan, node_id.encode())
     with explained(path, "prepare"):
         path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         lock = take_lock(path)
         try:
             check_empty([path], cluster_id)  # check again under the lock
-            for entry in path.iterdir():
-                if entry.name not in HARMLESS and entry.name != RESTORING:
-                    shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
-            write_durably(path / RESTORING, b"")
-            fsync_directory(path)
+            if not (resumes and marker.exists() and marker.read_bytes() == content):
+                write_durably(marker, b"")  # no later attempt may continue in a half-emptied directory
+                for entry in path.iterdir():
+                    if entry.name not in HARMLESS and entry != marker:
+                        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+                fsync_directory(path)
+                write_durably(marker, content)
         finally:
             os.close(lock)
     return claim_directory(

@@ -8,6 +8,9 @@ cluster bootstraps from its config file. Last come the restore's own events, whi
 policies and record what is missing (`model.restore_deletions`).
 
 No node may start until every directory is complete. `storage.files.directory` enforces that.
+
+The same input always leads to the same logs, and each write is atomic. So an interrupted restore leaves a
+prefix of each log, and the next attempt continues at its end.
 """
 
 from __future__ import annotations
@@ -15,10 +18,12 @@ from __future__ import annotations
 import hashlib
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from datetime import datetime
-from itertools import count, islice
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -77,6 +82,8 @@ class Restored(NamedTuple):
     """Events in the checkpoints that were committed after the cut."""
     rewound: Sequence[str] = ()
     """The consumer groups whose position was moved back."""
+    resumed: int = 0
+    """How many of the events an interrupted attempt had already written."""
 
 
 class _Copy(NamedTuple):
@@ -111,8 +118,8 @@ class Restore(ABC):
         """The number of committed events in the input, including those after the restore point."""
 
     @abstractmethod
-    def _committed(self, partition: int) -> Iterator[list[Entry]]:
-        """The log up to the restore point, verified, in pieces."""
+    def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
+        """The log up to the restore point, verified, in pieces. It begins `after` an entry, if given."""
 
     def _deletions(self, partition: int, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
         """The deletion records that follow the restored log. `_inputs` must identify them."""
@@ -138,12 +145,12 @@ class Restore(ABC):
         """
         check_empty([path for _, path in places], cluster_id)
         digest = self._digest(cluster_id, replicas)
+        plan = hashlib.sha256(digest + json.dumps(voters).encode()).hexdigest().encode()
         with ExitStack() as undo:
             targets: dict[str, RocksStorage] = {}
-            for node_id, path in places:
-                directory = claim_to_restore(path, cluster_id, node_id, self.source.partitions)
-                targets[node_id] = RocksStorage(directory)
-                undo.callback(targets[node_id].close)
+            for place in places:
+                targets[place.node_id] = self._open(place, cluster_id, plan)
+                undo.callback(targets[place.node_id].close)
             for partition in range(self.source.partitions):
                 row = replicas[partition]
                 names = (voters or replicas)[partition]
@@ -153,6 +160,20 @@ class Restore(ABC):
                 target.put_meta({**(meta or {}), RESTORED: digest})
             for _, path in places:
                 restored(path)
+
+    def _open(self, place: Place, cluster_id: str, plan: bytes) -> RocksStorage:
+        """Open a node's store. It keeps what an attempt with the same plan wrote, if all that is intact."""
+        claim = partial(
+            claim_to_restore, place.path, cluster_id, place.node_id, self.source.partitions, plan
+        )
+        with suppress(Corrupt), ExitStack() as undo:
+            target = RocksStorage(claim(resumes=True))
+            undo.callback(target.close)
+            for partition in range(self.source.partitions):
+                deque(_written(target, partition, target.load(partition).last_index), maxlen=0)
+            undo.pop_all()
+            return target
+        return RocksStorage(claim(resumes=False))
 
     def _digest(self, cluster_id: str, replicas: Sequence[Sequence[str]]) -> bytes:
         """A digest of everything that decides the restored logs, of all partitions on all nodes."""
@@ -171,18 +192,20 @@ class Restore(ABC):
     ) -> Restored:
         """Write a partition to those of its nodes that are restored here."""
         has_policies = partition == partition_of(POLICY_STREAM, self.source.partitions)
-        rewind = GroupRewind(self.point.horizon_us)
-        for entries in self._committed(partition) if targets or has_policies else ():
+        rewind, end = GroupRewind(self.point.horizon_us), self.point.ends[partition]
+        held = {target: target.load(partition).last_index for target in targets}
+        events = resumed = 0
+        for entries in self._log(partition, held) if targets or has_policies else ():
             rewind.read(entries)
-            for event in (
-                policy_event
-                for entry in entries
-                if has_policies
-                for policy_event in entry.events(POLICY_STREAM)
-            ):
-                self.retention = StoredPolicies.of(event)
-            for target in targets:
-                target.write([PartitionWrite(partition, entries=entries)])
+            for entry in entries if has_policies else ():
+                for event in entry.events(POLICY_STREAM):
+                    self.retention = StoredPolicies.of(event)
+            events = entries[-1].next_position - 1
+            if entries[-1].index <= max(held.values(), default=0):
+                resumed = events
+            for target, last in held.items():
+                if missing := [entry for entry in entries if entry.index > last]:
+                    target.write([PartitionWrite(partition, entries=missing)])
         event_ids = (hashlib.sha256(b"%b %d %d" % (digest, partition, n)).digest()[:16] for n in count())
         appends = list(self._deletions(partition, event_ids))
         if has_policies and self.retention.policies:
@@ -190,23 +213,47 @@ class Restore(ABC):
             self.retention = self.retention._replace(suspended=True)
         if not targets:
             return Restored(partition, 0, nodes)
-        events = targets[0].load(partition).next_position - 1
-        why = f"restored from {self.origin}"
-        term = self._term(partition)
         marks = rewind.marks()
-        for target in targets:
-            state = target.load(partition)
-            state.hard = state.hard._replace(commit=state.last_index)
-            # All machines write the same entries, so the cluster's own history starts at its founding.
-            target.write(
-                [forced(state, voters, why, term=term, history=history_id(digest), cause=CONTINUED)]
-            )
-            _append(target, partition, iter(appends))
-            if marks:
-                target.write([moving_marks(target.load(partition), tuple(marks.values()))])
+        # Each of these steps writes one entry, so the length of a log shows which ones it still needs.
+        steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
+        for at in range(0, len(appends), _APPENDS_AT_ONCE):
+            steps.append(partial(_appending, appends[at : at + _APPENDS_AT_ONCE]))
+        if marks:
+            steps.append(partial(moving_marks, marks=tuple(marks.values())))
+        for target, last in held.items():
+            for step in steps[max(0, last - end) :]:
+                target.write([step(target.load(partition))])
+            assert target.load(partition).last_index == end + len(steps)
             target.sync()
-        stored = self._stored_events(partition)
-        return Restored(partition, events, nodes, max(0, stored - events), list(marks))
+        omitted = max(0, self._stored_events(partition) - events)
+        return Restored(partition, events, nodes, omitted, list(marks), resumed)
+
+    def _log(self, partition: int, held: Mapping[RocksStorage, int]) -> Iterator[list[Entry]]:
+        """The log up to the restore point. `held` has the last index of each target. What one of them
+        holds is read from there, and only the rest from the input."""
+        last = None
+        if held:
+            longest = max(held, key=held.__getitem__)
+            for entries in _written(longest, partition, min(held[longest], self.point.ends[partition])):
+                last = entries[-1]
+                yield entries
+        yield from self._committed(partition, last)
+
+    def _founding(self, voters: Sequence[str], digest: bytes, state: PartitionState) -> PartitionWrite:
+        """The write that commits the restored log, and gives it its new voters."""
+        state.hard = state.hard._replace(commit=state.last_index)
+        why, term = f"restored from {self.origin}", self._term(state.partition)
+        # All machines write the same entries, so the cluster's own history starts at its founding.
+        return forced(state, voters, why, term=term, history=history_id(digest), cause=CONTINUED)
+
+
+def _written(target: RocksStorage, partition: int, last: int) -> Iterator[list[Entry]]:
+    """The verified entries of a log up to the index `last`, in pieces. Raises `Corrupt`."""
+    first = 1
+    while first <= last:
+        entries = list(map(decode_entry, target.records(partition, first, last, _BATCH_BYTES)))
+        first = entries[-1].index + 1
+        yield entries
 
 
 def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
@@ -215,21 +262,19 @@ def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
     return NewAppend(Append((part,)), tuple(chunk.data for chunk in chunks))
 
 
-def _append(target: RocksStorage, partition: int, appends: Iterator[NewAppend]) -> None:
-    """Append and commit. Unlike a client's appends, these may have hollow parts."""
-    while group := list(islice(appends, _APPENDS_AT_ONCE)):
-        state = target.load(partition)
-        entry = make_entry(
-            partition=partition,
-            index=state.last_index + 1,
-            term=state.last_term,
-            kind=EVENTS,
-            first_position=state.next_position,
-            timestamp_us=state.last_timestamp_us,
-            appends=group,
-            rewritten=not all(new.data for new in group),
-        )
-        target.write([PartitionWrite(partition, state.hard._replace(commit=entry.index), None, [entry])])
+def _appending(appends: Sequence[NewAppend], state: PartitionState) -> PartitionWrite:
+    """The write that appends and commits. Unlike a client's appends, these may have hollow parts."""
+    entry = make_entry(
+        partition=state.partition,
+        index=state.last_index + 1,
+        term=state.last_term,
+        kind=EVENTS,
+        first_position=state.next_position,
+        timestamp_us=state.last_timestamp_us,
+        appends=appends,
+        rewritten=not all(new.data for new in appends),
+    )
+    return PartitionWrite(state.partition, state.hard._replace(commit=entry.index), None, [entry])
 
 
 class Restoring(Restore):
@@ -314,10 +359,10 @@ class Restoring(Restore):
     def _stored_events(self, partition: int) -> int:
         return max(source.logs[partition].events for source in self._sources if partition in source.logs)
 
-    def _committed(self, partition: int) -> Iterator[list[Entry]]:
+    def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
         end = self.point.ends[partition]
         copies = [copy._replace(commit=min(copy.commit, end)) for copy in self._copies[partition]]
-        index, term, position = 1, 0, 1
+        index, term, position = (after.index + 1, after.term, after.next_position) if after else (1, 0, 1)
         while index <= end:
             intact = next(filter(None, (_verified(copy, partition, index) for copy in copies)), None)
             if intact is None:

@@ -8,7 +8,6 @@ import json
 import math
 import shutil
 import time
-from contextlib import closing
 
 import aiohttp
 import pytest
@@ -23,13 +22,13 @@ from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.node import backups
-from allsource.storage.files.directory import RESTORING, claim_existing
+from allsource.storage.files.directory import RESTORING
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable, WrongExpectedVersion
+from allsource.storage.model.groups import mark_of_group
 from allsource.storage.model.times import rfc3339
-from allsource.storage.rocksdb.storage import RocksStorage
 from allsource.testing.node import MemoryNode
-from tests.support.backups import Site, events_of
+from tests.support.backups import Site, events_of, logs_in, restore_write_by_write
 from tests.support.trading import PARTITIONS, after_billing, config, running, trading
 
 pytestmark = pytest.mark.long
@@ -607,11 +606,36 @@ async def test_machines_that_restore_one_node_each_write_the_same_logs(site):
             "restore", site.dest, "--into", file, "--backup", first.manifest.id, "--id", node
         )[1]
         assert (len(said["missing"]), len(said["suspended_policies"])) == (8, 1)
-        with closing(
-            RocksStorage(claim_existing(file.parent / node, read_only=True), read_only=True)
-        ) as store:
-            logs.append([store.records(p, 1, store.load(p).last_index, 1 << 20) for p in range(PARTITIONS)])
+        logs.append(logs_in(file.parent / node))
     assert logs[0] == logs[1]
+
+
+async def test_a_resumed_restore_adds_its_own_records_once(site, monkeypatch):
+    """It must delete what retention has deleted since, suspend the policy, and rewind a group."""
+    await site.client.set_retention([RetentionPolicy("s", max_count=1)])
+    await site.fill(1, "s")
+    partition = (await events_of(site.client))[0][0]
+    for position in (0, 1):
+        await site.client.move_marks(partition, [Mark(mark_of_group("billing"), position, 1)])
+    await site.backup()
+    await site.fill(1, "t")
+    moment = await now_in(site)
+    await site.fill(1, "s")
+    await apply_policies(site.nodes)
+    await site.backup()
+    words, data = ("restore", site.dest, "--into", site.new, "--until", moment), site.new.parent / "n1"
+    whole, logs, reports = site.command(*words)[1], logs_in(data), []
+    assert all(whole[key] for key in ("missing", "suspended_policies", "rewound_groups"))
+    shutil.rmtree(data)
+
+    def attempt():
+        status, report = site.command(*words)
+        reports.append(report)
+        return status
+
+    restore_write_by_write(monkeypatch, attempt)
+    assert logs_in(data) == logs
+    assert {key for key in whole if reports[-1][key] != whole[key]} == {"resumed_events", "partitions"}
 
 
 @pytest.mark.parametrize("limit", [{"max_count": 1}, {"max_bytes": 1}])

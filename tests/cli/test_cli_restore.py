@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -26,11 +28,12 @@ from allsource.storage.model.forced import RESTORED
 from allsource.storage.model.history import CONTINUED, Fork, history_id
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.rocksdb import restoring
+from allsource.storage.rocksdb import keys, restoring
 from allsource.storage.rocksdb.restoring import Place, Restoring
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import P, check_equal
 from tests.storage.scavenge_contract import ALWAYS, A, Writer, check_lookups
+from tests.support.backups import logs_in, restore_write_by_write
 from tests.support.checkpoints import OLD, PARTITIONS, checkpoint, log_of, write_file
 from tests.support.rocksdb import open_rocks
 
@@ -158,6 +161,52 @@ def test_no_directory_is_usable_until_all_are_complete(
         assert "n1 is not empty" in " ".join(capsys.readouterr().err.split())
     for node in ("n1", "n2", "n3", "n4"):
         opened(file, node).close()
+
+
+def test_an_interrupted_restore_resumes_and_writes_the_same_logs(
+    tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy, nodes = checkpoint(tmp_path / "a", (11, 11)), [file.parent / "n2", file.parent / "n3"]
+    more = ["--id", "n2", "--id", "n3"]
+    monkeypatch.setattr(restoring, "_BATCH_BYTES", 1000)
+    assert restore(file, copy, more=more) == 0
+    expected = list(map(logs_in, nodes))
+    for node in nodes:
+        shutil.rmtree(node)
+    assert restore_write_by_write(monkeypatch, lambda: restore(file, copy, more=more)) > 8
+    assert list(map(logs_in, nodes)) == expected
+
+
+@pytest.mark.parametrize("change", ["nothing", "input", "lost file", "corrupt record", "marker of 0.3"])
+def test_a_restore_keeps_only_intact_work_from_the_same_input(
+    tmp_path: Path,
+    file: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    change: str,
+) -> None:
+    copy, node, more = checkpoint(tmp_path / "a", (11, 11)), file.parent / "n2", ["--id", "n2", "--json"]
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring, "restored", Mock(side_effect=KeyboardInterrupt))
+        assert restore(file, copy, more=more) == 130
+    assert run(["verify", "--data-dir", str(node)]) == 1
+    with pytest.raises(ForeignDirectory):
+        claim_existing(node)
+    if change == "input":
+        copy = checkpoint(tmp_path / "b", (7, 7))
+    elif change == "lost file":
+        (node / "db" / "CURRENT").unlink()
+    elif change == "corrupt record":
+        owner = {"cluster_id": load_settings(file).cluster_id, "node_id": "n2", "partitions": PARTITIONS}
+        with closing(RocksStorage(claim_directory(node, **owner, restores=True))) as storage:
+            storage._database.events[keys.entry_key(0, 4)] = log_of(0, 10).entries[3].record[:-1] + b"?"
+    elif change == "marker of 0.3":
+        (node / RESTORING).write_bytes(b"")
+    capsys.readouterr()
+    assert restore(file, copy, more=more) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert report["resumed_events"] == (report["events"] if change == "nothing" else 0)
+    assert run(["verify", "--data-dir", str(node)]) == 0
 
 
 def test_a_second_attempt_does_not_touch_what_the_first_is_writing(tmp_path: Path, file: Path) -> None:

@@ -27,7 +27,7 @@ from allsource.client import (
 from allsource.storage.model.times import rfc3339
 from tests.lifecycle import oracle
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
-from tests.lifecycle.cluster import FOUNDERS, TIMEOUT_S, Cluster, files_in
+from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
 from tests.lifecycle.world import Backup, World, expect, require
 
@@ -475,6 +475,22 @@ async def restart_members(world: World, running: dict[str, list[Filter]]) -> Non
             await join(world, world.groups[name], world.model.filters.get(name, wanted))
 
 
+async def interrupt_restore(world: World, chosen: Backup, cluster: Cluster, *words: object) -> None:
+    """Run a restore that cannot read the start of the last partition."""
+    files = {
+        path: path.read_bytes() for path in chosen.directory.glob(f"segments/*-{PARTITIONS - 1}-1.log")
+    }
+    for path, content in files.items():
+        path.write_bytes(bytes(len(content)))
+    output = await world.run(*words, may_fail=True, connects=False)
+    require(output.status, "`restore` accepts a damaged file")
+    for path, content in files.items():
+        path.write_bytes(content)
+    if (directory := cluster.directory / "n1").exists():
+        output = await world.run("verify", "--data-dir", directory, may_fail=True, connects=False)
+        require(output.status, "an unfinished restore passes `verify`")
+
+
 @step(4, back=(0, 0, 1, 2), until=(0, 0, 1, 3, 6), undelete=SELDOM)
 async def restore(world: World, back: int, until: int, undelete: bool) -> None:
     """Restore the backup that is `back` from the newest, or the time `until` steps before it."""
@@ -486,11 +502,14 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
         point = "--until", rfc3339(moment.time_us)
     model, cluster = deepcopy(moment.model), world.new_cluster(on_rocksdb=True)
     words = "restore", chosen.directory, "--into", cluster.config, *point, "--json"
+    await interrupt_restore(world, chosen, cluster, *words, *["--undelete"] * undelete)
     output = await world.run(*words, *["--undelete"] * undelete, may_fail=not undelete, connects=False)
     if output.status:
         require("--undelete" in output.text, f"`restore` fails: {output.text}")
         output, undelete = await world.run(*words, "--undelete", connects=False), True
-    missing = {one["stream"]: one for one in json.loads(output.stdout).get("missing", ())}
+    report = json.loads(output.stdout)
+    world.seen["restore that resumes"] += report["resumed_events"] > 0
+    missing = {one["stream"]: one for one in report.get("missing", ())}
     newest = [one for one in world.backups if one.directory == chosen.directory][-1].moment.model
     for event in model.live():
         later, named = newest.events[event.key], missing.get(event.stream, {})

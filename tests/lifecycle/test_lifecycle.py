@@ -29,6 +29,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     assert not outcome.failure, outcome.report(f"scripts/lifecycle --backend {backend}")
     left_out = STEPS.keys() - {call.name for call in outcome.calls}
     assert left_out == ({"checkpoint"} if backend == "postgres" else set())
+    assert outcome.seen["restore that resumes"]
 
 
 @pytest.mark.parametrize(("backend", "seed"), [("rocksdb", 0), ("postgres", 1)])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import closing
 
 from allsource.cli.app import run
 from allsource.cli.backup.archive import Archive
@@ -11,7 +12,9 @@ from allsource.cli.backup.copying import take_backup
 from allsource.cli.targets import find_target
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
+from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.rocksdb.storage import RocksStorage
 from tests.support.trading import PARTITIONS, config, running
 
 
@@ -62,6 +65,33 @@ class Site:
         for partition in range(PARTITIONS):
             bound = parts.participation.member.replica.commit_index(partition)
             list(Scavenge(parts.storage, partition, bound, 1 << 61).steps())
+
+
+def restore_write_by_write(monkeypatch, restore):
+    """Repeat `restore`, which returns an exit status, and interrupt each attempt before its second write.
+    That ends only if attempts resume. Returns their number."""
+    write, writes = RocksStorage.write, []
+
+    def at_most_once(self, batch):
+        if writes:
+            raise KeyboardInterrupt
+        writes.append(write(self, batch))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RocksStorage, "write", at_most_once)
+        for attempt in range(1, 40):
+            writes.clear()
+            if (status := restore()) == 0:
+                return attempt
+            assert status == 130
+    raise AssertionError("the restore makes no progress")
+
+
+def logs_in(directory):
+    """The state and the records of each partition in a data directory."""
+    with closing(RocksStorage(claim_existing(directory, read_only=True), read_only=True)) as store:
+        states = map(store.load, range(store.partition_count))
+        return [(state, store.records(state.partition, 1, state.last_index, 1 << 30)) for state in states]
 
 
 async def events_of(client):
