@@ -6,6 +6,10 @@ tests:
   - name: a healthy node raises no alert
     interval: 1m
     input_series:
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="shop"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="n2", cluster="shop"}'
+        values: 1+0x480
       - series: 'up{job="allsource", instance="n1"}'
         values: 1+0x480
       - series: 'allsource_ready{job="allsource", instance="n1"}'
@@ -58,6 +62,10 @@ tests:
   - name: each lasting fault raises its alert
     interval: 1m
     input_series:
+      - series: 'allsource_node_info{job="allsource", instance="n1", cluster="shop"}'
+        values: 1+0x480
+      - series: 'allsource_node_info{job="allsource", instance="n2", cluster="shop"}'
+        values: 1+0x480
       - series: 'up{job="allsource", instance="n1"}'
         values: 0+0x480
       - series: 'allsource_ready{job="allsource", instance="n1"}'
@@ -107,3 +115,84 @@ tests:
           - {labels: '{alertname="AllsourceTimestampsInFuture"}', value: 1}
           - {labels: '{alertname="AllsourceBackupOld"}', value: 1}
           - {labels: '{alertname="AllsourceInternalErrors"}', value: 1}
+
+  - name: a healthy cluster neither silences nor shares the alerts of another
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="a1"}'
+        values: 1+0x400
+      - series: 'allsource_node_info{job="allsource", instance="a1", cluster="shop"}'
+        values: 1+0x400
+      - series: 'allsource_node_info{job="allsource", instance="b1", cluster="staging"}'
+        values: 1+0x400
+      - series: 'allsource_backup_age_seconds{job="allsource", instance="a1"}'
+        values: 259200+60x400
+      - series: 'allsource_backup_age_seconds{job="allsource", instance="b1"}'
+        values: 60+60x400
+      - series: 'allsource_group_events_behind{job="allsource", instance="a1", group="billing"}'
+        values: 20000+0x400
+      - series: 'allsource_group_events_behind{job="allsource", instance="b1", group="billing"}'
+        values: 0+0x400
+      - series: 'allsource_moves{job="allsource", instance="a1"}'
+        values: 1+0x400
+      - series: 'allsource_moves{job="allsource", instance="b1"}'
+        values: 0+0x400
+    promql_expr_test:
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 390m
+        exp_samples:
+          - {labels: '{alertname="AllsourceBackupOld", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupLagging", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceReplicaMoveStuck", cluster="shop"}', value: 1}
+
+  - name: a cluster is down beside a healthy one, with or without its targets
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="a1"}'
+        values: 1+0x9 0+0x50
+      - series: 'allsource_node_info{job="allsource", instance="a1", cluster="shop"}'
+        values: 1+0x9 stale
+      - series: 'up{job="allsource", instance="b1"}'
+        values: 1+0x60
+      - series: 'allsource_node_info{job="allsource", instance="b1", cluster="staging"}'
+        values: 1+0x60
+      - series: 'up{job="allsource", instance="c1"}'
+        values: 1+0x9 stale
+      - series: 'allsource_node_info{job="allsource", instance="c1", cluster="pods"}'
+        values: 1+0x9 stale
+    promql_expr_test:
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNodeDown", instance="a1"}', value: 1}
+          - {labels: '{alertname="AllsourceNoNodeUp", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceNoNodeUp", cluster="pods"}', value: 1}
+
+  - name: a dead node does not restart the cluster's alerts, and its disk stops filling
+    interval: 1m
+    input_series:
+      - series: 'up{job="allsource", instance="a1"}'
+        values: 1+0x355 0+0x10
+      - series: 'up{job="allsource", instance="a2"}'
+        values: 1+0x366
+      - series: 'allsource_node_info{job="allsource", instance="a1", cluster="shop"}'
+        values: 1+0x355 stale
+      - series: 'allsource_node_info{job="allsource", instance="a2", cluster="shop"}'
+        values: 1+0x366
+      - series: 'allsource_storage_disk_free_bytes{job="allsource", instance="a1"}'
+        values: 1000000-1000x355 stale
+      - series: 'allsource_group_events_behind{job="allsource", instance="a1", group="billing"}'
+        values: 20000+0x355 stale
+      - series: 'allsource_group_events_behind{job="allsource", instance="a2", group="billing"}'
+        values: _x356 20000+0x10
+      - series: 'allsource_moves{job="allsource", instance="a1"}'
+        values: 1+0x355 stale
+      - series: 'allsource_moves{job="allsource", instance="a2"}'
+        values: 0+0x355 1+0x10
+    promql_expr_test:
+      - expr: count by (alertname, cluster, instance) (ALERTS{alertstate="firing"})
+        eval_time: 365m
+        exp_samples:
+          - {labels: '{alertname="AllsourceNodeDown", instance="a1"}', value: 1}
+          - {labels: '{alertname="AllsourceConsumerGroupLagging", cluster="shop"}', value: 1}
+          - {labels: '{alertname="AllsourceReplicaMoveStuck", cluster="shop"}', value: 1}

@@ -1,4 +1,5 @@
 # Alert rules for allsource. See docs/operating/monitoring.md. AllsourceNodeDown expects the job `allsource`.
+# A rule about a whole cluster takes the label `cluster` from allsource_node_info, so clusters can share the job.
 groups:
   - name: allsource
     rules:
@@ -10,11 +11,15 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           description: "Start the node, or check the network and the scrape credentials."
       - alert: AllsourceNoNodeUp
-        expr: absent(up{job="allsource"} == 1)
+        # A dead node exports no cluster name, so the rule remembers the names of the last day.
+        expr: >-
+          count by (job, cluster) (last_over_time(allsource_node_info[1d]))
+          unless count by (job, cluster) (allsource_node_info)
+          or on () absent(up{job="allsource"} == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus can scrape no node."
+          summary: "Prometheus can scrape no node of {{ or $labels.cluster $labels.job }}."
           description: "Start the nodes, or check the scrape configuration."
       - alert: AllsourceNodeNotReady
         expr: allsource_ready == 0
@@ -45,18 +50,21 @@ groups:
           summary: "{{ $labels.follower }} lags behind {{ $labels.instance }}."
           description: "Check the follower's disk, CPU and network."
       - alert: AllsourceConsumerGroupLagging
-        expr: allsource_group_events_behind > 10000
+        # Without `instance`, a change of the coordinator does not restart the 15 minutes.
+        expr: >-
+          max by (job, cluster, group)
+          (allsource_group_events_behind * on (job, instance) group_left (cluster) allsource_node_info) > 10000
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The consumer group {{ $labels.group }} lags."
+          summary: "The consumer group {{ $labels.group }} of {{ $labels.cluster }} lags."
           description: "Check its workers, or start more."
       - alert: AllsourceReplicaMoveStuck
-        expr: allsource_moves > 0
+        expr: sum by (job, cluster) (allsource_moves * on (job, instance) group_left (cluster) allsource_node_info) > 0
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "A replica move on {{ $labels.instance }} does not finish."
+          summary: "A replica move in {{ $labels.cluster }} does not finish."
           description: "allsource cluster status shows which node it waits for."
       - alert: AllsourceReplicaCorrupt
         expr: allsource_partitions_damaged > 0
@@ -72,7 +80,10 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full or too slow."
           description: "See A full disk in docs/operating/troubleshooting.md."
       - alert: AllsourceDiskFillingUp
-        expr: predict_linear(allsource_storage_disk_free_bytes[6h], 24 * 3600) < 0
+        # `and` ends the forecast for a node that no longer reports.
+        expr: >-
+          predict_linear(allsource_storage_disk_free_bytes[6h], 24 * 3600) < 0
+          and allsource_storage_disk_free_bytes
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -93,11 +104,13 @@ groups:
           summary: "Events on {{ $labels.instance }} are dated in the future."
           description: "Check NTP on every node."
       - alert: AllsourceBackupOld
-        expr: min by (job) (allsource_backup_age_seconds) > 26 * 3600
+        expr: >-
+          min by (job, cluster)
+          (allsource_backup_age_seconds * on (job, instance) group_left (cluster) allsource_node_info) > 26 * 3600
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The newest backup of {{ $labels.job }} is more than a day old."
+          summary: "The newest backup of {{ $labels.cluster }} is more than a day old."
           description: "Run allsource backup, and read its error. See docs/operating/backup-and-restore.md."
       - alert: AllsourceInternalErrors
         expr: increase(allsource_errors_total[5m]) > 0

@@ -42,6 +42,10 @@ class Instruments:
         metrics.count(names.APPENDS, appends)
         metrics.count(names.BYTES, size)
 
+    def marks_moved(self) -> None:
+        """Count a committed write without events."""
+        self._metrics.count(names.MARK_MOVES)
+
     def duplicate(self) -> None:
         """Count a retry of an append that was already committed."""
         self._metrics.count(names.DUPLICATES)

@@ -29,6 +29,8 @@ from allsource.node.observe.histogram import Histogram
 EVENTS = "events"
 """Events in the committed appends that this node acknowledged."""
 APPENDS = "appends"
+MARK_MOVES = "mark_moves"
+"""Writes without events, such as the checkpoints of consumer groups. They are not appends."""
 DUPLICATES = "duplicates"
 """Retries of an append that was already committed."""
 BYTES = "bytes"

@@ -93,6 +93,7 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     "uptime_seconds": Gauge("Seconds since the node started."),
     names.EVENTS: Counter("Events in the committed appends that this node acknowledged."),
     names.APPENDS: Counter("Appends committed and acknowledged."),
+    names.MARK_MOVES: Counter("Committed writes that only moved marks. They do not count as appends."),
     names.DUPLICATES: Counter(
         "Retries of an append that was already committed, which returned the original result."
     ),

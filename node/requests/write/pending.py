@@ -252,14 +252,18 @@ class Responder:
             answers = proposed.answers(ANSWERED_AT_ONCE - taken, history)
             if not proposed:
                 pending.popleft()
-                events += entry.count
                 size += len(entry.record)
                 self._entries.offer(entry)
             taken += len(answers)
-            appends += len(answers)
             for context, result in answers:
                 context.finish(result)
-                self._instruments.append_waited(now - context.started_us)
+                count = result.last_position - result.first_position + 1
+                if count:
+                    appends += 1
+                    events += count
+                    self._instruments.append_waited(now - context.started_us)
+                else:
+                    self._instruments.marks_moved()
         self.pending_count -= taken
         if len(self._queue):
             self._driver.schedule()

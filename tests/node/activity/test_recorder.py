@@ -10,7 +10,7 @@ import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
-from allsource.cluster.protocol.requests import GroupHeartbeat, ReadMark, ReadStream
+from allsource.cluster.protocol.requests import AppendRequest, GroupHeartbeat, ReadMark, ReadStream
 from allsource.config.schema import Limits
 from allsource.node.activity import recorder
 from allsource.node.activity.failovers import FailoverWatch
@@ -18,7 +18,8 @@ from allsource.node.activity.report import ClusterActivity, LeaderChange, NodeCh
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
-from allsource.node.observe.metrics import QUERY
+from allsource.node.observe.metrics import APPENDS, MARK_MOVES, QUERY
+from allsource.storage.model.entry import Mark
 from tests.node.appends import append, events
 from tests.node.members import Cluster, streams_in, until
 from tests.node.users import token_of
@@ -83,6 +84,20 @@ async def test_the_clusters_own_reads_are_no_traffic() -> None:
         cursor = report(cluster).cursor
         await until(lambda: len(report(cluster, after=cursor).samples) >= 2)
         assert {sample.nodes["n1"].reads_per_s for sample in report(cluster).samples} == {0}
+
+
+async def test_a_move_of_a_mark_is_no_append() -> None:
+    async with Cluster(1) as cluster:
+        [stream] = streams_in(0, 1)
+        await cluster.ask("n1", append((stream, events(1))))
+        for generation in range(1, 6):
+            await cluster.ask("n1", AppendRequest((), marks=(Mark("billing", 1, generation),), partition=0))
+        counters = cluster.metrics["n1"].snapshot().counters
+        assert (counters[APPENDS, ""], counters.get((MARK_MOVES, ""))) == (1, 5)
+        cursor = report(cluster).cursor
+        await until(lambda: len(report(cluster, after=cursor).samples) >= 2)
+        traffic = [sample.nodes["n1"] for sample in report(cluster).samples]
+        assert [one.appends_per_s for one in traffic] == [one.events_per_s for one in traffic]
 
 
 async def test_a_failover_is_recorded_also_where_the_partition_is_not_hosted() -> None:

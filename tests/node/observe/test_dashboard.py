@@ -69,6 +69,14 @@ def test_every_metric_is_on_the_dashboard(shown: Labels) -> None:
     }
 
 
+def test_no_query_mixes_clusters() -> None:
+    """Each selector names the chosen nodes or cluster, or is joined by instance with one that does."""
+    chosen = r'\w+\{[^}]*(?:instance=~"\$node"|cluster="\$cluster")[^}]*\}'
+    joined = rf"\w+(?:\{{[^}}]*\}})? and on \(instance\) {chosen}|{chosen} \* on \(instance\) [^)]*\) \w+"
+    for title, target in targets():
+        assert metrics_in(re.sub(f"{joined}|{chosen}", "0", target["expr"])) == set(), title
+
+
 def test_the_promql_reader_finds_metrics_and_labels() -> None:
     text = (
         'histogram_quantile(0.5, sum by (le, node) (rate(a_bucket{x=~"$y,{b}", z!="or"}[$__range])))'
