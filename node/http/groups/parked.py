@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from contextlib import aclosing
+from datetime import datetime
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -53,8 +54,9 @@ class ParkedIndex:
 
     async def page(
         self, store: ServiceStore, group: str, after: tuple[int, int], limit: int
-    ) -> list[ParkedEvent]:
-        """The first `limit` parked events after a partition and position, in that order."""
+    ) -> list[tuple[ParkedEvent, datetime]]:
+        """The first `limit` parked events after a partition and position, in that order, each with the
+        time when it was parked."""
         streams = _streams_of(group, store.partition_count)
         by_partition = await asyncio.gather(*[self._parked(store, one) for one in streams])
         links: list[tuple[str, int]] = []
@@ -65,7 +67,8 @@ class ParkedIndex:
             ]
         reads = [store.read_stream(stream, from_version=version, limit=1) for stream, version in links]
         pages = await asyncio.gather(*reads)
-        return [event for page in pages for link in page.events if (event := parked_event(link))]
+        stored = (link for page in pages for link in page.events)
+        return [(event, link.timestamp) for link in stored if (event := parked_event(link))]
 
     async def _parked(self, store: ServiceStore, stream: str) -> dict[int, int]:
         known = self._known.get(stream)

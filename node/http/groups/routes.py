@@ -142,10 +142,13 @@ class GroupRoutes(ServiceRoutes):
         store = self._store(request)
         group = await _existing(store, group_in(request))
         events = await self.parked.page(store, group.name, after, limit + 1)
-        last = events[limit - 1] if events[limit:] else None
+        last = events[limit - 1][0] if events[limit:] else None
         body = {
             "next_after": last and f"{last.partition}:{last.position}",
-            "events": [event._asdict() for event in events[:limit]],
+            "events": [
+                {**event._asdict(), "time": rfc3339(as_microseconds(time))}
+                for event, time in events[:limit]
+            ],
         }
         return _respond(request, body)
 

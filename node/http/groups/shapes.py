@@ -11,6 +11,7 @@ from allsource.node.http import schemas
 from allsource.storage.model.arguments import NUMBER_MAX
 
 _Count = Annotated[int, Meta(ge=0)]
+_Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 _Lag = Annotated[
     int, Meta(ge=0, description="The stored events that pass the group's filter and are not handled yet.")
 ]
@@ -63,7 +64,7 @@ class MemberFailure(TypedDict):
     position: _Count | None
     stream: str | None
     error: str
-    time: Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
+    time: _Time
 
 
 class GroupDetails(GroupSummary):
@@ -74,7 +75,8 @@ class GroupDetails(GroupSummary):
 
 
 class DeadLetter(TypedDict):
-    """A parked event. `attempts` is 0 if it waits for an earlier parked event of its stream."""
+    """A parked event. `attempts` is 0 if it waits for an earlier parked event of its stream. `time` is
+    when it was last parked."""
 
     partition: _Count
     position: _Count
@@ -83,6 +85,7 @@ class DeadLetter(TypedDict):
     type: str
     attempts: _Count
     error: str
+    time: _Time
 
 
 class ParkedList(TypedDict):

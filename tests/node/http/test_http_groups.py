@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+from datetime import datetime
 from urllib.parse import quote
 
 import aiohttp
@@ -161,7 +162,12 @@ async def test_parked_events_are_paged_and_replayed(api, client):
             pages.append(await api.get("/g/parked", limit=4, after=after))
         assert [len(page["events"]) for page in pages] == [4, 4, 4]
         events = [event for page in pages for event in page["events"]]
+        times = [datetime.fromisoformat(event.pop("time")) for event in events]
         assert events == [event._asdict() for event in await client.group("g").parked()]
+        for event, parked_at in zip(events, times, strict=True):
+            links = client.stream(groups.parked_stream("g", event["partition"], PARTITIONS))
+            stamps = {link.json()["position"]: link.timestamp async for link in links}
+            assert parked_at == stamps[event["position"]]
 
         broken.clear()
         assert (await api.post("/g/replay", {"stream": "s0"}))["events"] == 2
