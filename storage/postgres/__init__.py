@@ -10,6 +10,7 @@ Shared modules
     tables         writes the query tables `events`, `event_streams` and `marks`
     deleting       applies deletions to the query tables
     purging        removes deleted data from the files of `events`
+    planner_statistics  keeps the content of events out of the planner's statistics
     lookups        conditions whose cost does not depend on the planner's statistics
 
 Modules of the repository

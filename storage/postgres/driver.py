@@ -48,7 +48,8 @@ def session_settings(target: Target, **more: str) -> dict[str, str]:
     The isolation level is fixed: under a stricter default, an append would read a snapshot from before it
     got its lock. All statements are key lookups, so they use generic plans (planning an append takes as
     long as running it), and never a scan or a sort that was chosen while a table was small (`lookups`). A
-    migration may take hours, so the callers that want a timeout set their own.
+    migration may take hours, so the callers that want a timeout set their own. Our SQL has backslashes in
+    strings, stores a time as text, and handles errors without reconnecting.
     """
     return {
         "search_path": quoted(target.schema),
@@ -60,7 +61,17 @@ def session_settings(target: Target, **more: str) -> dict[str, str]:
         "enable_sort": "off",
         "enable_hashjoin": "off",
         "enable_mergejoin": "off",
+        "enable_indexscan": "on",
+        "enable_nestloop": "on",
+        "enable_tidscan": "on",
         "timezone": "UTC",
+        "datestyle": "ISO",
+        "standard_conforming_strings": "on",
+        "exit_on_error": "off",
+        "session_replication_role": "origin",
+        "log_parameter_max_length_on_error": "0",  # an erasure cannot reach the server's log
+        "transaction_timeout": "0",
+        "idle_session_timeout": "0",
         "statement_timeout": "0",
         "lock_timeout": "0",
         "idle_in_transaction_session_timeout": f"{SILENCE_S}s",
@@ -73,11 +84,13 @@ def session_settings(target: Target, **more: str) -> dict[str, str]:
 
 def set_statement(settings: Mapping[str, str], *, local: bool = False) -> str:
     """SQL that applies the settings to the session, or with `local` to the transaction. It skips those that
-    the server does not have, so that an old server is refused for its version."""
+    the server does not have, such as `transaction_timeout` before PostgreSQL 17, and one that only a
+    superuser may set (`migrate` checks its value)."""
     rows = ", ".join(f"('{name}', {_literal(value)})" for name, value in settings.items())
     return (
         f"SELECT set_config(name, value, {local}) FROM (VALUES {rows}) AS wanted (name, value)"
         " WHERE current_setting(name, true) IS NOT NULL"
+        " AND (name <> 'session_replication_role' OR current_setting('is_superuser') = 'on')"
     )
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.errors import Overloaded
-from allsource.storage.postgres import purging
+from allsource.storage.postgres import planner_statistics, purging
 from allsource.storage.postgres.failures import connection_errors, driver
 from allsource.storage.postgres.overlay import Layer
 
@@ -25,7 +25,8 @@ _SHORT_S = 0.1
 """The exchange begins after a round of catching up that took at most this long."""
 _ROUNDS_MAX = 50
 _DROP = "DROP TABLE IF EXISTS log_copy"
-_CREATE = "CREATE TABLE log_copy (LIKE log INCLUDING ALL); INSERT INTO log_copy SELECT * FROM log"
+_CREATE = "CREATE TABLE log_copy (LIKE log INCLUDING ALL)"
+_COPY = "INSERT INTO log_copy SELECT * FROM log"
 _RANGES = """
     FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS r (id, first, last), LATERAL (
         SELECT {} WHERE partition_id = r.id AND log_index BETWEEN r.first AND r.last
@@ -109,7 +110,10 @@ class LogCopy:
         self._changed, self._is_obsolete = [], False
         try:
             await connection.execute(_DROP)  # a crash may have left it
-            await connection.execute(_CREATE)
+            async with connection.transaction():
+                await connection.execute(_CREATE)
+                await planner_statistics.stop_collecting(connection, "log_copy")
+                await connection.execute(_COPY)
             deadline = loop.time() + purging.PATIENCE_S
             while not await self._exchange(connection):
                 if loop.time() > deadline:

@@ -26,7 +26,7 @@ from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
 from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
-from allsource.storage.postgres import format1
+from allsource.storage.postgres import format1, planner_statistics
 from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import quoted
 from allsource.storage.postgres.failures import driver
@@ -137,6 +137,7 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
             await format1.convert_data(connection, progress, is_node=wanted.kind == NODE)
         identity = await _owner(connection, target, wanted)
         await _revise(connection, target)
+        await _stop_statistics(connection, target)
         if log_format == FORMAT_WITH_DELETIONS:
             await update_views(connection, target)
             await _keep_deleted_types(connection, target)
@@ -178,6 +179,11 @@ async def _check_server(connection: Any, target: Target) -> None:
     if major < SERVER_VERSION_MIN:
         raise StorageFault(
             f"{target.description}: PostgreSQL {major} is too old; use {SERVER_VERSION_MIN} or later"
+        )
+    if await connection.fetchval("SHOW session_replication_role") == "replica":
+        raise StorageFault(
+            f"{target.description}: session_replication_role is `replica`, which turns off the triggers and"
+            " foreign keys of the tables; reset that setting for this role and database"
         )
     encoding = await connection.fetchval("SHOW server_encoding")
     if encoding != "UTF8":
@@ -339,6 +345,18 @@ async def _revise(connection: Any, target: Target) -> None:
             target.description,
             error,
         )
+
+
+async def _stop_statistics(connection: Any, target: Target) -> None:
+    """Keep content out of the planner's statistics. If that is postponed, a purge has to replace them."""
+    try:
+        async with connection.transaction():  # a savepoint
+            await connection.execute("SET LOCAL lock_timeout = '1s'")
+            for table in ("events", "log"):
+                await planner_statistics.stop_collecting(connection, table)
+            await connection.execute("SET LOCAL lock_timeout = 0")
+    except _postponing() as error:
+        _log.info("%s keeps collecting statistics of its events' content (%s)", target.description, error)
 
 
 async def _apply_revision(connection: Any) -> None:

@@ -140,7 +140,7 @@ class Session:
     async def _connect(self) -> Any:
         """Open a connection for reads, or for work that can be repeated after a crash."""
         self.writer.check(READ_GRACE_S)
-        connection = await connect(self.target, synchronous_commit="off", idle_session_timeout="0")
+        connection = await connect(self.target, synchronous_commit="off")
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
                 await self.writer.verify(connection)

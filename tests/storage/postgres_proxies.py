@@ -27,7 +27,7 @@ def pgbouncer(server: PostgresServer, mode: str, more: str = "") -> Iterator[str
     directory = server.directory
     (directory / "users.txt").write_text('"postgres" ""\n')
     (directory / "pgbouncer.ini").write_text(
-        f"[databases]\npostgres = host={directory}\n[pgbouncer]\nunix_socket_dir = {directory}\n"
+        f"[databases]\n* = host={directory}\n[pgbouncer]\nunix_socket_dir = {directory}\n"
         f"listen_port = 6432\nauth_type = trust\nauth_file = users.txt\npool_mode = {mode}\n{more}\n"
     )
     process = subprocess.Popen(

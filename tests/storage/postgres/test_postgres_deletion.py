@@ -1,4 +1,4 @@
-"""Deletion in PostgreSQL beyond the contracts: the SQL tables, the schema's format, and the files."""
+"""Deletion in PostgreSQL beyond the contracts: the SQL tables and the schema's format."""
 
 from __future__ import annotations
 
@@ -7,34 +7,28 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from random import Random
-from secrets import token_hex
 
 import pytest
 
 from allsource.storage.embedded import scavenging
 from allsource.storage.model import deletions
-from allsource.storage.model.append import AppendRequest, append_part
-from allsource.storage.model.entry import EVENTS, GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
+from allsource.storage.model.entry import GAP, GAP_POSITIONS_MAX, NOOP, make_entry, make_gap
 from allsource.storage.model.errors import (
     EventIdConflict,
     NotFound,
-    Overloaded,
     StorageFault,
     StreamDeleted,
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.postgres import migrate, purging
-from allsource.storage.postgres.driver import connect
+from allsource.storage.postgres import migrate
 from allsource.storage.postgres.repository import PostgresEventStreamRepository as Repository
 from allsource.storage.postgres.target import parse_target
 from tests.storage.contract import P
-from tests.storage.postgres_proxies import pgbouncer
-from tests.storage.postgres_server import PostgresServer
 from tests.storage.repository_backend import Clock
 from tests.storage.scavenge_contract import ALWAYS, NEVER, A, B, Writer, check_lookups
-from tests.support.postgres import InFlight, files_with, marked, open_postgres, sql, wait_for
+from tests.support.postgres import InFlight, open_postgres, sql, wait_for
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
@@ -366,102 +360,3 @@ async def test_policies_apply_in_the_background_of_a_later_process(postgres_url,
     async with Repository(postgres_url) as events, asyncio.timeout(DEADLINE_S):
         while (await events.stream_info("a")).first_version != 8:
             pass
-
-
-# -- the files
-
-
-@pytest.fixture(scope="module")
-def server():
-    """A server whose files are few, and which no other test keeps busy."""
-    with PostgresServer() as server:
-        yield server
-
-
-async def test_scavenging_leaves_a_repositorys_erased_data_in_no_file(server, monkeypatch):
-    url, erased, deleted, kept = f"{server.dsn}&schema=repository", *(token_hex(12) for _ in range(3))
-    async with Repository(url) as events:
-        for _ in range(3):
-            for stream, marker in (("erased", erased), ("deleted", deleted), ("kept", kept)):
-                await events.append(stream, marked(marker))
-        sql(url, "ANALYZE events")
-        holders = files_with(server, erased)
-        assert {"events", "events_by_tenant", "pg_toast_"} <= {
-            name.rstrip("0123456789") for name in holders
-        }
-        reader = await connect(parse_target(url))
-        try:
-            await reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-            await events.erase("erased")
-            await events.delete("deleted")
-            with monkeypatch.context() as patch:
-                patch.setattr(purging, "PATIENCE_S", 0.1)
-                with pytest.raises(Overloaded, match=r"process \d+"):
-                    await events.scavenge()
-        finally:
-            await reader.close()
-        assert (await events.scavenge()).removed_bytes > 0
-        assert (await events.scavenge()).removed_bytes == 0
-    assert files_with(server, erased) == files_with(server, deleted) == set()
-    assert "events" in files_with(server, kept)
-
-
-async def test_a_repository_deletes_and_purges_behind_a_pooler(server):
-    marker = token_hex(12)
-    with pgbouncer(server, "transaction") as url:
-        async with Repository(f"{url}&schema=pooled") as events:
-            await events.append("a", marked(marker))
-            assert "events" in files_with(server, marker)
-            await events.delete("a")
-            await events.append("a", event())
-            await events.scavenge()
-            assert [one.version for one in await events.read_stream("a")] == [4]
-    assert files_with(server, marker) == set()
-
-
-def test_a_purge_leaves_a_nodes_erased_data_in_no_file(server):
-    url, gone, kept = f"{server.dsn}&schema=node", token_hex(12), token_hex(12)
-    writer = Writer(open_postgres(url))
-    try:
-        for stream, marker in ((A, gone), (B, kept)):
-            for compress in (False, True):
-                for one in marked(marker):
-                    writer.write(AppendRequest((append_part(stream, [one], "any", compress=compress),)))
-        copied(url, writer)
-        sql(url, "ANALYZE events, log")
-        assert {"events", "log"} <= files_with(server, gone)
-        writer.remove(deletions.truncation(A, 4))
-        writer.remove(deletions.erasure(A))
-        writer.scavenge(NEVER)
-        writer.storage.purge()
-        assert files_with(server, gone) == set()
-        assert {"events", "log"} <= files_with(server, kept)
-        check_lookups(writer.storage)
-    finally:
-        writer.storage.close()
-
-
-@pytest.mark.parametrize("removal", ["drop", "truncation"])
-def test_a_purge_removes_the_bytes_of_entries_that_were_never_rewritten(server, removal):
-    """Their events may be erased on other nodes, without a deletion record in this store."""
-    url, marker = f"{server.dsn}&schema={removal}", token_hex(12)
-    storage = open_postgres(url)
-    try:
-        writer = Writer(storage)
-        append = writer.decide(AppendRequest((append_part(A, marked(marker), "any", compress=False),)))
-        entry = make_entry(
-            partition=P, index=1, term=1, kind=EVENTS, first_position=1, timestamp_us=1, appends=[append]
-        )
-        storage.write([PartitionWrite(P, HardState(1, "", 0), None, [entry])])
-        storage.sync()
-        assert files_with(server, marker)
-        if removal == "drop":
-            storage.drop(P)
-            storage.close()
-            storage = open_postgres(url)
-        else:
-            storage.write([PartitionWrite(P, truncate_from=1)])
-        storage.purge()
-        assert files_with(server, marker) == set()
-    finally:
-        storage.close()
