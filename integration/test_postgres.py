@@ -18,6 +18,7 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.rounds import KILL, run_round
 from allsource.client import Client, NewEvent
+from allsource.config.admin_key import signed_headers
 from allsource.node.replica.exit import EXIT_UNAVAILABLE
 from integration.harness import PATIENCE_S, Clusters, append_body, ask, faults, written_to
 from tests.storage.postgres_server import PostgresServer
@@ -221,15 +222,16 @@ async def test_nodes_are_not_ready_while_the_server_is_down_and_then_continue(
 ) -> None:
     cluster = await clusters.start(size, storage={"backend": "postgres", "dsn": server.dsn})
     assert (await ask(cluster, "n1", "/v1/streams/a/events", append_body("before")))[0] == 201
-    # A node stores a new cluster map synchronously. The founders commit one just after they start.
-    async with asyncio.timeout(PATIENCE_S):
-        for node_id in cluster.ids if size > 1 else ():
-            while not (await ask(cluster, node_id, "/v1/cluster"))[1]["map_version"]:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
     server.stop(gently=False)
     await _until_ready_is(cluster, 503)
     status, refusal = await ask(cluster, "n1", "/v1/streams/a/events", append_body("refused"))
     assert (status, refusal["definite"]) == (503, True)
+    path, body = "/v1/backup/done", b'{"age_s": 1}'  # the node stores that durably before it responds
+    headers = signed_headers(cluster.settings.secret, "POST", path, body)
+    async with asyncio.timeout(PATIENCE_S):
+        async with cluster.http.post(cluster.url("n1", path), data=body, headers=headers) as response:
+            assert (response.status, (await response.json())["error"]) == (503, "unavailable")
+        assert (await ask(cluster, "n1", "/health/live"))[0] == 200
     server.start()
     await _until_ready_is(cluster, 200)
     async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:

@@ -29,7 +29,7 @@ The argument and result types are in `model.log` and `model.identity`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol, runtime_checkable
 
@@ -75,7 +75,12 @@ class Refusal(NamedTuple):
 
 @runtime_checkable
 class Remote(Protocol):
-    """What a storage in a server offers in addition. Its syncs wait while the server is unavailable."""
+    """What a storage in a server offers in addition. Its `sync` waits while the server is unavailable.
+
+    `put_meta`, `drop` and `rewrite` run on the event loop, so they raise `Unavailable` instead. Their
+    change is then visible, and becomes durable when the server returns. The caller must not act on it
+    before a repeated call or a `sync` has returned.
+    """
 
     @property
     def outage(self) -> str | None:
@@ -84,6 +89,10 @@ class Remote(Protocol):
 
     def stop_waiting(self) -> None:
         """Make syncs give up on the server within seconds, because the node is stopping."""
+        ...
+
+    def report_failed_syncs(self, report: Callable[[BaseException], None]) -> None:
+        """Call `report`, in any thread, if the sync of a call that raised `Unavailable` fails (rule 16)."""
         ...
 
     def stage_meta(self, values: Mapping[str, bytes]) -> None:
@@ -257,7 +266,8 @@ class Storage(Protocol):
         ...
 
     def put_meta(self, values: Mapping[str, bytes]) -> None:
-        """Set small metadata values atomically and durably. It blocks for a sync, so call it rarely."""
+        """Set small metadata values atomically and durably. It blocks for a sync, so call it rarely.
+        Raises `DiskFull`, or another `Unavailable` (see `Remote`), after which it can be repeated."""
         ...
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:

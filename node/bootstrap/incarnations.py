@@ -26,7 +26,7 @@ from allsource.cluster.protocol.incarnations import (
 from allsource.cluster.protocol.origin import WRONG_CLUSTER
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.replica.exit import EXIT_STORAGE, end_process, ending_on_failure
-from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.errors import DiskFull, Unavailable
 
 
 class IncarnationCheck:
@@ -74,8 +74,9 @@ class IncarnationCheck:
         with ending_on_failure(self._log):
             try:
                 self._bootstrap.remember(peer, start)
-            except DiskFull as full:
-                return ProtocolError("disk_full", f"cannot record the peer's new start: {full.message}")
+            except Unavailable as error:
+                code = "disk_full" if isinstance(error, DiskFull) else "unavailable"
+                return ProtocolError(code, f"cannot record the peer's new start: {error.message}")
         return None
 
     def peer_accepted(self, peer: str) -> bool:

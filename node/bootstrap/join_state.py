@@ -68,7 +68,7 @@ from allsource.config.schema import Settings
 from allsource.node.reconcile.local_replicas import founding_replicas
 from allsource.storage.interface import Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
-from allsource.storage.model.errors import DiskFull, StorageFault
+from allsource.storage.model.errors import DiskFull, StorageFault, Unavailable
 from allsource.storage.model.forced import GENERATION_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
 
@@ -100,8 +100,8 @@ class JoinState(Enum):
 class Bootstrap:
     """Reads and updates the durable record that this module describes.
 
-    A method that writes propagates the storage's error, and has then changed no visible state. The caller
-    must end the process, as after any failed sync (rule 16).
+    A method that writes propagates the storage's error, and has then changed no visible state. Unless that
+    is `Unavailable`, the caller must end the process, as after any failed sync (rule 16).
     """
 
     def __init__(
@@ -219,7 +219,7 @@ class Bootstrap:
     def record_conflict(self, other: str, reason: str) -> None:
         """The cluster with the founding id `other` has a member with this node's name. That lasts until
         this node joins it, or an operator calls that cluster obsolete (`ignore`)."""
-        self._meta.put_meta({_CONFLICT: reason.encode(), _CONFLICT_WITH: other.encode()})
+        self._put_verdict({_CONFLICT: reason.encode(), _CONFLICT_WITH: other.encode()})
         self.conflict = reason
 
     def ignore(self, obsolete: str) -> None:
@@ -245,8 +245,18 @@ class Bootstrap:
     def doubt(self, peer: str, reason: str) -> None:
         """Record that an authenticated peer reports this directory as an older copy."""
         if peer in self._peers and peer not in self._doubts:
-            self._meta.put_meta({_DOUBT + peer: reason.encode()})
+            self._put_verdict({_DOUBT + peer: reason.encode()})
             self._doubts[peer] = reason
+
+    def _put_verdict(self, values: Mapping[str, bytes]) -> None:
+        """Store why this directory must not serve. This blocks even during an outage of a database server:
+        the node may neither continue, nor exit and start again without the record."""
+        try:
+            self._meta.put_meta(values)
+        except DiskFull:
+            raise
+        except Unavailable:
+            self._meta.sync()
 
     def doubts(self) -> Mapping[str, str]:
         """By peer: why it reported this directory as an older copy."""

@@ -25,7 +25,7 @@ from allsource.node.requests.internal import PendingResult
 from allsource.node.requests.routing.forwarding import Peers
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
-from allsource.storage.model.errors import DiskFull, UpgradeRequired
+from allsource.storage.model.errors import Unavailable, UpgradeRequired
 
 ASK_TIMEOUT_MS = 1_000
 _KEY = "log_formats"
@@ -97,8 +97,8 @@ class MemberFormats:
         if not newer:
             return
         self._known.update(newer)
-        # If the disk is full, the stored report is outdated after a restart, and does not count.
-        with ending_on_failure(self._log), suppress(DiskFull):
+        # If this fails, the stored report is outdated after a restart, and does not count.
+        with ending_on_failure(self._log), suppress(Unavailable):
             self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
 
     def poll(self, disconnect: Callable[[str, ProtocolError], None]) -> None:

@@ -37,7 +37,7 @@ from allsource.config.values import written_address
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.reconcile.reconciler import map_in
 from allsource.node.replica.exit import ending_on_failure
-from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
+from allsource.storage.model.errors import Corrupt, NotFound, Unavailable
 from allsource.storage.model.identity import Identity
 from allsource.storage.reading.reader import LogReader
 
@@ -240,7 +240,7 @@ class Origins:
         """
         bootstrap = self._bootstrap
         if not bootstrap.founding_id:
-            with suppress(NotFound, Corrupt):  # the next call tries again
+            with suppress(NotFound, Corrupt, Unavailable):  # the next call tries again
                 first = map_in(pages.read_stream(_FIRST_MAP, bootstrap.map.control, commit))
                 if not first.copy_offset:  # a forced recovery may have written a later map in its place
                     self._learn(founding_id(first))
@@ -250,8 +250,8 @@ class Origins:
 
     def _learn(self, learned_id: str) -> None:
         if learned_id and not self._bootstrap.founding_id:
-            # If the disk is full, the next handshake or `poll` tries again.
-            with ending_on_failure(self._log), suppress(DiskFull):
+            # If this fails, the next handshake or `poll` tries again.
+            with ending_on_failure(self._log), suppress(Unavailable):
                 self._bootstrap.learn_founding_id(learned_id)
 
 

@@ -121,7 +121,7 @@ class BackupRoutes:
         "POST /v1/backup/done",
         "reportBackup",
         {200: Returns("The node has stored the time.", BackupDone)},
-        errors=(DiskFull,),
+        errors=(DiskFull, Unavailable),
         body=BackupDone,
         example={"age_s": 12.5},
         is_signed=True,

@@ -38,8 +38,8 @@ class LocalReplicas:
         }
 
     def begin(self, generations: Mapping[int, int]) -> None:
-        """Replace the local data with empty replicas, given as `partition -> number`. Raises `DiskFull`,
-        after which the call can be repeated."""
+        """Replace the local data with empty replicas, given as `partition -> number`. Raises
+        `Unavailable`, after which the call can be repeated."""
         self._replace({partition: b"%d" % generation for partition, generation in generations.items()})
         self.kept.update(generations)
 

@@ -20,7 +20,7 @@ from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
+from allsource.storage.model.errors import Corrupt, NotFound, Unavailable
 from allsource.storage.model.log import PartitionState
 from allsource.storage.reading.reader import LogReader
 
@@ -95,7 +95,7 @@ class Reconciler:
         return self._local.kept.get(partition)
 
     def poll(self) -> None:
-        """Finish what a crash or a full disk has interrupted. Must be called regularly."""
+        """Finish what a crash, a full disk or a lost server has interrupted. Must be called regularly."""
         if self._late_commit:
             self.committed(self._late_commit)
         if self._is_behind:
@@ -124,17 +124,19 @@ class Reconciler:
         except Corrupt as error:  # `_catch_up` fetches the map from a peer
             self._host.quarantine(self.map.control, error)
             return
+        except Unavailable:
+            self._late_commit = commit
+            return
         if not self.heard(newest):
             self._late_commit = commit
 
     def heard(self, newest: ClusterMap) -> bool:
-        """Apply a committed map, unless a newer one is known. Returns False if the disk is too full to
-        store it. This is the only source of maps for a node whose replica of the control partition is
-        corrupt."""
+        """Apply a committed map, unless a newer one is known. Returns False if it cannot be stored now.
+        This is the only source of maps for a node whose replica of the control partition is corrupt."""
         if newest.version > self.map.version:
             try:
                 self._remember(newest)
-            except DiskFull:
+            except Unavailable:
                 return False
             self._adopt(newest)
         return True
@@ -176,14 +178,14 @@ class Reconciler:
 
     def erase(self, partitions: Collection[int]) -> None:
         """Erase these unused replicas, and create new ones where the map asks for them. Only `Eraser` calls
-        this, and it repeats the call if the disk is full."""
+        this, and it repeats the call if storage is unavailable."""
         assert self.unused().keys() >= set(partitions), "a replica in use is never erased"
         if partitions:
             self._replace(partitions)
 
     def _replace(self, partitions: Collection[int]) -> bool:
-        """Replace each partition with an empty replica or none, as the map says. False if the disk is
-        full."""
+        """Replace each partition with an empty replica or none, as the map says. False if storage is
+        unavailable."""
         new = {p: number for p in partitions if (number := self._number_to_begin(p)) is not None}
         gone = [p for p in partitions if p not in new and p in self._local.kept]
         try:
@@ -191,8 +193,10 @@ class Reconciler:
             self._forget(gone)
             if gone:
                 self._log.info("dropped replicas that have moved to other nodes", partitions=sorted(gone))
+            for partition in new.keys() - self._local.kept.keys():
+                self._store.load(partition)  # a first load may need the server, and must not fail below
             self._local.begin(new)
-        except DiskFull:
+        except Unavailable:
             return False
         self._forget(new)
         for partition, generation in new.items():

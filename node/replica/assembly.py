@@ -28,6 +28,7 @@ from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.driver import Driver
+from allsource.node.replica.exit import end_for_failed_sync
 from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
 from allsource.node.replica.scavenger import Scavenger
@@ -42,7 +43,7 @@ from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Remote, Storage
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
 from allsource.storage.model.history import ORIGIN, history_id
@@ -147,6 +148,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
         wall_us=clocks.wall,
         has_many_users=context.has_many_users,
     )
+    if isinstance(storage, Remote):
+        storage.report_failed_syncs(lambda error: end_for_failed_sync(log, error))
     entries = RecentEntries(storage)
     pages = Pages(storage, entries, settings.limits)
     service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)

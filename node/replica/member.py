@@ -32,7 +32,7 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
-from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.errors import DiskFull, Unavailable
 
 _LEAVING_STEP_S = 0.005
 _DAMAGED = (
@@ -217,7 +217,7 @@ class ServingNode:
             self._instruments.synced(outcome.sync_us)
 
     def _remember_damage(self, partition: int, reason: str) -> None:
-        with suppress(DiskFull):  # the next start then has to find the corruption again
+        with suppress(Unavailable):  # the next start may then have to find the corruption again
             self.damage.add(partition, reason)
         self._instruments.failed()
         self._log.error(_DAMAGED, partition=partition, found=reason)

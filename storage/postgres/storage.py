@@ -9,6 +9,8 @@ It gives the guarantees of `storage.interface` although the server is a round tr
 * A sync whose connection is lost waits for the server, finds out whether it was committed, and is repeated
   if not (`writer`). So is one that the server rolled back, or that meets a full disk. Meanwhile the node
   sends no heartbeats (RULES.md rule 25), and `pressure` rejects new appends.
+* `put_meta`, `drop` and `rewrite` sync on behalf of the event loop, which must not wait for a lost server.
+  They raise `Unavailable` as soon as there is an outage, and their sync continues in a thread.
 * A sync that gives up is fatal, because its outcome is unknown: this object rejects further writes and the
   process must exit. The next start reads the outcome from the log.
 
@@ -20,7 +22,8 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -70,6 +73,7 @@ UNSYNCED_BYTES_MAX = 64 << 20
 REWRITTEN_BYTES_MAX = 16 << 20
 """`rewrite` syncs when the unsynced rewrites need more memory than this. An idle node does not sync."""
 _ROW_BYTES = 250
+_OUTAGE_POLL_S = 0.02
 
 
 class PostgresStorage:
@@ -121,6 +125,10 @@ class PostgresStorage:
         self._fault: StorageFault | None = None
         self._lock = threading.Lock()
         self._flushing = threading.Lock()
+        self._syncer = ThreadPoolExecutor(1, "PostgreSQL sync")
+        self._abandoned: Future[None] | None = None
+        """The newest sync that a caller stopped waiting for."""
+        self._sync_failed: Callable[[BaseException], None] = lambda error: None
 
     # -- writing
 
@@ -184,7 +192,7 @@ class PostgresStorage:
         if entries:
             self._removals += 1
         if layer.rewritten_size > REWRITTEN_BYTES_MAX:
-            self.sync()
+            self._sync_unless_outage()
 
     def _replaced_by(self, new: Entry) -> list[Entry]:
         old: list[Entry] = []
@@ -257,7 +265,7 @@ class PostgresStorage:
             self._layers[0].meta.update(meta or {})
             self._meta.update(meta or {})
         self._removals += 1
-        self.sync()
+        self._sync_unless_outage()
 
     def purge(self, *, complete: bool = True) -> None:
         removals = self._removals
@@ -291,6 +299,27 @@ class PostgresStorage:
                 raise self._fault from error
             with self._lock:
                 self._layers = self._layers[:1]
+
+    def _sync_unless_outage(self) -> None:
+        """Sync, or raise `Unavailable` once the server cannot be written to. The sync then continues."""
+        if self._abandoned is not None:
+            self._abandoned.cancel()  # if it has not begun, the new one covers it
+        syncing = self._syncer.submit(self.sync)
+        while not syncing.done():
+            if why := self._session.writer.outage or self._session.full:
+                self._abandoned = syncing
+                syncing.add_done_callback(self._report_failure)
+                raise Unavailable(why)
+            wait([syncing], _OUTAGE_POLL_S)
+        syncing.result()
+
+    def _report_failure(self, syncing: Future[None]) -> None:
+        if not syncing.cancelled() and (error := syncing.exception()) is not None:
+            self._sync_failed(error)
+
+    def report_failed_syncs(self, report: Callable[[BaseException], None]) -> None:
+        """See `storage.interface.Remote`."""
+        self._sync_failed = report
 
     @property
     def sync_is_short(self) -> bool:
@@ -588,7 +617,7 @@ class PostgresStorage:
 
     def put_meta(self, values: Mapping[str, bytes]) -> None:
         self.stage_meta(values)
-        self.sync()
+        self._sync_unless_outage()
 
     def stage_meta(self, values: Mapping[str, bytes]) -> None:
         """See `storage.interface.Remote`."""
@@ -615,6 +644,7 @@ class PostgresStorage:
                 self.sync()
                 self._session.catch_up()
         finally:
+            self._syncer.shutdown(cancel_futures=True)
             self._closed = True
             self._session.close()
 

@@ -10,7 +10,7 @@ from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
 from allsource.cluster.protocol.requests import ChunkSlice, ReadStream, StreamPage
 from allsource.node.reconcile.reconciler import Reconciler
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
+from allsource.storage.model.errors import Corrupt, DiskFull, NotFound, Unavailable
 from allsource.storage.model.events import NewEvent
 from tests.node.maps import founded_by
 
@@ -24,8 +24,10 @@ class Case:
         self.told: list[Any] = []
         self.kept = {p: 0 for p in range(9) if "n1" in self.founding.replicas[p]}
         self.found: dict[int, str] = {}
-        self.fault: Corrupt | None = None
+        self.fault: Corrupt | Unavailable | None = None
         self.is_full = False
+        self.refusal: Unavailable = DiskFull("no room")
+        """What a write raises while `is_full`."""
         self.reconciler = Reconciler(
             "n1",
             self.founding,
@@ -50,14 +52,14 @@ class Case:
 
     def remember(self, newest: ClusterMap) -> None:
         if self.is_full:
-            raise DiskFull("no room")
+            raise self.refusal
         self.told.append(("remember", newest.version))
 
     # -- `ReadBackResult`
 
     def begin(self, copies: dict[int, int]) -> None:
         if self.is_full:
-            raise DiskFull("no room")
+            raise self.refusal
         self.kept.update(copies)
         if copies:
             self.told.append(("begin", copies))

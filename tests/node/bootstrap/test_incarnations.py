@@ -15,7 +15,7 @@ from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.replica import exit as ending
 from allsource.node.replica.exit import EXIT_STORAGE, EXIT_SYNC_FAILED
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.errors import DiskFull, DiskRanFull, StorageFault
+from allsource.storage.model.errors import DiskFull, DiskRanFull, StorageFault, Unavailable
 from tests.node.maps import founded_by
 
 OLD, NEW = Start("r2", 3, b"third of n2....."), Start("r2", 4, b"fourth of n2....")
@@ -152,6 +152,21 @@ def test_a_full_disk_postpones_the_handshake(exits: list[int]) -> None:
     assert exits == []
     case.disk.fails = None
     assert case.meet() == ""
+
+
+def test_an_outage_postpones_the_handshake(exits: list[int]) -> None:
+    case = Case()
+    case.disk.fails = Unavailable("the server is down")
+    assert case.meet() == "unavailable"
+    assert (exits, case.bootstrap.remembered()) == ([], {"n2": OLD})
+
+
+def test_a_stale_node_outlasts_an_outage_to_record_that(exits: list[int]) -> None:
+    case = Case()
+    case.disk.fails = Unavailable("the server is down")
+    case.disk.sync = lambda: exits.append(0)  # type: ignore[method-assign]
+    case.incarnation_check.refused_by("n2", VERDICT)
+    assert exits == [0, EXIT_STORAGE]
 
 
 def test_a_node_rejected_as_stale_records_that_and_exits(exits: list[int], log: Any) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.recovery import recovered
 from allsource.node.reconcile.reconciler import POLLS_BEHIND
-from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.errors import Corrupt, DiskFull, Unavailable
 from tests.support.reconciling import Case
 
 
@@ -30,6 +32,15 @@ def test_an_unreadable_map_fails_its_partition_and_not_the_node() -> None:
     case = Case()
     case.fault = Corrupt("a bad record")
     assert case.commit(case.founding) == [("quarantine", 8, case.fault)]
+
+
+def test_a_map_that_cannot_be_read_during_an_outage_is_applied_later() -> None:
+    case = Case()
+    case.fault = Unavailable("the server is down")
+    assert case.commit(with_replicas(case.founding, 0, "n1", "n2", "n4")) == []
+    case.fault = None
+    case.reconciler.poll()
+    assert case.told == [("remember", 1), ("adopt", 1)]
 
 
 def test_an_assigned_partition_starts_empty_with_the_number_from_the_map() -> None:
@@ -109,8 +120,10 @@ def test_a_node_removed_from_the_map_stops() -> None:
     assert case.commit(newest) == [("remember", 1), "left"]
 
 
-def test_a_map_that_cannot_be_stored_is_applied_later() -> None:
+@pytest.mark.parametrize("refusal", [DiskFull, Unavailable])
+def test_a_map_that_cannot_be_stored_is_applied_later(refusal: type[Unavailable]) -> None:
     case = Case()
+    case.refusal = refusal("not now")
     case.is_full = True
     newest = with_replicas(case.founding, 0, "n1", "n2", "n4")
     assert case.commit(newest) == []
@@ -121,8 +134,10 @@ def test_a_map_that_cannot_be_stored_is_applied_later() -> None:
     assert case.told == [("remember", 1), ("adopt", 1)]
 
 
-def test_replicas_without_disk_space_are_created_later() -> None:
+@pytest.mark.parametrize("refusal", [DiskFull, Unavailable])
+def test_replicas_that_cannot_be_stored_are_created_later(refusal: type[Unavailable]) -> None:
     case = Case()
+    case.refusal = refusal("not now")
     [partition] = [p for p in range(8) if p not in case.kept][:1]
     case.reconciler.map = with_replicas(case.founding, partition, "n1", "n2", "n3")  # as after a start
     case.is_full = True

@@ -103,6 +103,9 @@ def test_storing_the_progress_does_not_wait_for_a_server() -> None:
         def stop_waiting(self):
             pass
 
+        def report_failed_syncs(self, report):
+            pass
+
         def put_meta(self, values):
             pytest.fail("this would block the event loop until the server returns")
 

@@ -7,7 +7,7 @@ import asyncio
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from time import monotonic, sleep
 
 import asyncpg
@@ -21,10 +21,13 @@ from allsource.storage.model.errors import (
     NotFound,
     OutcomeUnknown,
     StorageFault,
+    StreamDeleted,
     Unavailable,
 )
+from allsource.storage.model.events import NewEvent
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
 from allsource.storage.postgres.storage import PostgresStorage
+from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import open_repository
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
@@ -86,15 +89,23 @@ def test_a_node_reconnects_and_holds_its_lock_again(own_url: str, durability: st
         assert not is_temporary(caught.value)
 
 
-def test_the_timeouts_of_the_database_do_not_apply_to_a_node(database: tuple, own_url: str) -> None:
+@pytest.fixture
+def impatient_url(database: tuple, own_url: str) -> str:
+    """The URL of a database in which each timeout that the server has is half a second. The locked version
+    of the tests' server has them all; `transaction_timeout` is new in PostgreSQL 17."""
     url, alter = database
-    for name in ("statement", "lock", "idle_in_transaction_session"):
-        alter(f"SET {name}_timeout = '500ms'")
+    for name in ("statement", "lock", "transaction", "idle_in_transaction_session", "idle_session"):
+        if sql(own_url, f"SELECT current_setting('{name}_timeout', true)") is not None:
+            alter(f"SET {name}_timeout = '500ms'")
+    return url
+
+
+def test_the_timeouts_of_the_database_do_not_apply_to_a_node(impatient_url: str, own_url: str) -> None:
     log = LogModel(0)
-    with closing(open_postgres(url)) as storage, ThreadPoolExecutor(1) as thread:
+    with closing(open_postgres(impatient_url)) as storage, ThreadPoolExecutor(1) as thread:
         append(storage, log)
         writer = storage._session.writer.connection
-        locking = thread.submit(sql, url, "BEGIN; LOCK log; SELECT pg_sleep(1); COMMIT")
+        locking = thread.submit(sql, impatient_url, "BEGIN; LOCK log; SELECT pg_sleep(0.8); COMMIT")
         wait_for(own_url, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'", 1)
         append(storage, log)
         locking.result()
@@ -125,6 +136,46 @@ def test_a_sync_waits_for_a_cause_that_passes(database: tuple, own_url: str, beg
         syncing.result()
         assert storage.outage is None
         check_equal(storage, [log])
+
+
+@pytest.mark.parametrize("call", ["put_meta", "drop", "rewrite"])
+def test_the_event_loop_does_not_wait_for_the_server(
+    database: tuple, own_url: str, call: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.storage.postgres.storage.REWRITTEN_BYTES_MAX", -1)
+    url, alter = database
+    with closing(open_postgres(url)) as storage:
+        storage.load(0)
+        change = {
+            "put_meta": storage.put_meta,
+            "drop": lambda meta: storage.drop(0, meta=meta),
+            "rewrite": lambda meta: storage.rewrite(0, (), meta),
+        }[call]
+        alter("ALLOW_CONNECTIONS false")
+        sql(own_url, END_SESSIONS)
+        for value in (b"1", b"2", b"3"):
+            with pytest.raises(Unavailable):
+                change({"map": value})
+        alter("ALLOW_CONNECTIONS true")
+        wait_for(url, "SELECT value FROM meta WHERE name = 'map'", b"3")
+        change({"map": b"4"})
+        assert sql(url, "SELECT value FROM meta WHERE name = 'map'") == b"4"
+
+
+def test_a_sync_that_nobody_waits_for_reports_its_failure(
+    postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.storage.postgres.writer.STALLED_S", 0.05)
+    monkeypatch.setattr("allsource.storage.postgres.session.STOP_TIMEOUT_S", 0)
+    failures: list[BaseException] = []
+    with Relay(postgres_server) as relay, closing(open_postgres(f"{relay.url}&schema=unheard")) as storage:
+        storage.report_failed_syncs(failures.append)
+        relay.go_silent()
+        with pytest.raises(Unavailable):
+            storage.put_meta({"map": b"1"})
+        storage.stop_waiting()
+        until(lambda: failures)
+        assert is_temporary(failures[0])
 
 
 def test_a_node_that_gets_no_connection_for_reads_reports_an_outage(
@@ -214,6 +265,57 @@ def test_a_stopping_node_does_not_wait_for_the_server(
 
 
 # -- the repository
+
+
+SLOW_INDEX = """
+    CREATE FUNCTION slowly(event_type text) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$
+    BEGIN
+        IF current_query() ~ '^(VACUUM|CLUSTER)' OR event_type = 'Slow' THEN
+            PERFORM pg_sleep(0.6);
+        END IF;
+        RETURN 1;
+    END $$;
+    CREATE INDEX ON events (slowly(event_type)) WHERE stream_id = 'slow'
+"""
+
+
+@pytest.mark.parametrize("pooling", [None, "transaction"])
+async def test_the_timeouts_of_the_database_do_not_apply_to_a_repository(
+    postgres_server: PostgresServer, impatient_url: str, pooling: str | None
+) -> None:
+    with ExitStack() as stack:
+        url = impatient_url
+        if pooling:
+            stack.enter_context(pgbouncer(postgres_server, pooling))
+            url += "&port=6432"
+        async with open_repository(url) as events:
+            sql(impatient_url, SLOW_INDEX)
+            await events.append("slow", NewEvent.json("Slow"))
+            await events.append("gone", new())
+            await events.delete("gone")
+            await events.scavenge()
+    assert sql(impatient_url, "SELECT count(*) FROM pg_index WHERE indisclustered") == 0
+
+
+async def test_other_settings_of_the_database_do_not_apply(database: tuple) -> None:
+    url, alter = database
+    for setting in (
+        "standard_conforming_strings = off",
+        "exit_on_error = on",
+        "session_replication_role = replica",
+        "datestyle = 'SQL, DMY'",
+    ):
+        alter(f"SET {setting}")
+    async with open_repository(url) as events:
+        await events.append("a", new())
+        await events.delete("a", forever=True)
+        with pytest.raises(StreamDeleted):
+            await events.append("a", new())
+        await events.scavenge()
+    role = parse_target(url).schema
+    sql(url, f"CREATE ROLE {role} LOGIN")
+    with pytest.raises(StorageFault, match="session_replication_role"):
+        await open_repository(url.replace("postgres@", f"{role}@")).__aenter__()
 
 
 async def test_calls_end_when_the_server_goes_silent(
