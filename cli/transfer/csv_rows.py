@@ -14,7 +14,7 @@ import codecs
 import csv
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
 from typing import NamedTuple
 
@@ -26,7 +26,8 @@ from allsource.storage.model.json_text import check_json
 _DELIMITERS = ",;\t|"
 _HEADER_BYTES_MAX = 1 << 16
 """How far into the input the header is searched."""
-_LINE = re.compile(rb"[^\r\n]*+(?:\r\n?|\n)")
+_LINE_BREAK = re.compile(rb"[\r\n]")
+_BLANK = re.compile(rb"(?:\s|\xef\xbb\xbf)*+")
 _JSON_START = re.compile(rb'(?:\s|\xef\xbb\xbf)*+(?:\{|\[\s*+(?:[\[\]{"]|$))')
 _JSON_CELL = re.compile(r'\s*(?:\{\s*["}]|\[)')
 _OPTIONAL = frozenset(("id", "metadata", "encoding", "metadata_encoding", "version"))
@@ -47,28 +48,50 @@ def as_json(
 ) -> Iterator[bytes]:
     """Yield the text as JSON lines if it is CSV, and otherwise unchanged. `wanted` are the columns that
     the import needs. Raises `InvalidRequest` after the rows before the invalid one."""
-    start, header = b"", None
-    for block in blocks:
-        start += block
-        if _JSON_START.match(start):
-            yield from chain([start], blocks)
-            return
-        header = _header_with(wanted, start[: max(start.rfind(b"\n"), start.rfind(b"\r")) + 1])
-        if header or len(start) >= _HEADER_BYTES_MAX:
-            break
-    header = header or _header_with(wanted, start + b"\n") or _likely_header(start)
+    buffer = _past_blanks(blocks)
+    header = None
+    if not _JSON_START.match(buffer):
+        header = _header_with(wanted, _first_lines(buffer, blocks)) or _likely_header(bytes(buffer))
+    start = bytes(buffer)
     if header is None:
         yield from chain([start], blocks)
         return
-    above = _LINE.findall(start)[: header.line - 1]
+    above = start.splitlines()[: header.line - 1]
     if any(re.search(rb"\w", line) and not re.match(rb"\W*sep=", line) for line in above):
         warn(f"the header is line {header.line}; the text above it is not imported")
     yield from _objects(_Lines(chain([start], blocks), bytes_max), header, wanted)
 
 
-def _headers(start: bytes) -> Iterator[_Header]:
-    """Each of the first lines, split at each delimiter that occurs in it."""
-    for number, line in enumerate(_LINE.findall(start[:_HEADER_BYTES_MAX]), 1):
+def _past_blanks(blocks: Iterator[bytes]) -> bytearray:
+    """The first blocks, until one has more than white space and byte order marks."""
+    buffer, blanks = bytearray(), 0
+    for block in blocks:
+        buffer += block
+        blanks = found.end() if (found := _BLANK.match(buffer, blanks)) else blanks
+        if not codecs.BOM_UTF8.startswith(buffer[blanks:]) or len(buffer) >= _HEADER_BYTES_MAX:
+            break
+    return buffer
+
+
+def _first_lines(buffer: bytearray, blocks: Iterator[bytes]) -> Iterator[bytes]:
+    """The lines among which the header is searched. Adds a block to the buffer only if a line needs it."""
+    begin = searched = 0
+    while searched < _HEADER_BYTES_MAX:
+        if found := _LINE_BREAK.search(buffer, searched, _HEADER_BYTES_MAX):
+            searched = found.end()
+            if not buffer.endswith(b"\r\n", 0, searched):  # the carriage return has ended that line
+                yield bytes(buffer[begin:searched])
+            begin = searched
+        elif (searched := len(buffer)) < _HEADER_BYTES_MAX:
+            if (block := next(blocks, None)) is None:
+                yield bytes(buffer[begin:])
+                return
+            buffer += block
+
+
+def _headers(lines: Iterable[bytes]) -> Iterator[_Header]:
+    """Each line, split at each delimiter that occurs in it."""
+    for number, line in enumerate(lines, 1):
         if _JSON_START.match(line):  # JSON after other text, which the JSON reader reports
             return
         text = line.removeprefix(codecs.BOM_UTF8).decode(errors="replace")
@@ -78,13 +101,14 @@ def _headers(start: bytes) -> Iterator[_Header]:
             yield _Header(number, delimiter, [cell.strip() for cell in cells], is_padded)
 
 
-def _header_with(wanted: Collection[str], start: bytes) -> _Header | None:
-    return next((header for header in _headers(start) if {*wanted} <= {*header.names}), None)
+def _header_with(wanted: Collection[str], lines: Iterable[bytes]) -> _Header | None:
+    return next((header for header in _headers(lines) if {*wanted} <= {*header.names}), None)
 
 
 def _likely_header(start: bytes) -> _Header | None:
     """The first full row of the most common shape. Reading on gives an error that lists its columns."""
-    rows = [header for header in _headers(start) if sum(map(bool, header.names)) > 1]
+    lines = [line for line in start[:_HEADER_BYTES_MAX].splitlines(keepends=True) if line[-1] in b"\r\n"]
+    rows = [header for header in _headers(lines) if sum(map(bool, header.names)) > 1]
     shapes = Counter((row.delimiter, len(row.names)) for row in rows)
     usual = max(shapes, key=lambda shape: (shapes[shape], shape[1]), default=None)
     if usual is None or shapes[usual] < 2:
@@ -144,6 +168,7 @@ def _objects(lines: _Lines, header: _Header, wanted: Collection[str]) -> Iterato
     source = iter(lines)
     for _ in range(header.line):
         next(source)
+        lines.row_bytes = 0
     yield b"\n" * (header.line - 1)
     if twice := [name for name, count in Counter(header.names).items() if name and count > 1]:
         raise InvalidRequest(f"two columns have the name {twice[0]!r}: rename one")

@@ -1,5 +1,6 @@
 """`allsource import` of CSV files."""
 
+import csv
 import itertools
 import json
 
@@ -51,6 +52,15 @@ def test_a_row_is_passed_on_before_the_next_one_arrives():
         pytest.fail("the reader waits for more input")
 
     assert any(b"Paid" in text for text in converted(blocks()))
+
+
+def test_the_search_for_the_header_parses_each_line_once(monkeypatch):
+    readers, reader = [], csv.reader
+    monkeypatch.setattr(csv, "reader", lambda *given, **named: readers.append(1) or reader(*given, **named))
+    text = b"a title, and more\r\n" * 100 + PLAIN.encode()
+    lines = b"".join(converted(text[at : at + 3] for at in range(0, len(text), 3))).splitlines()
+    assert [json.loads(line) for line in lines[101:] if line] == ROWS
+    assert len(readers) == 102  # the titles, the header, and the reader of all rows
 
 
 @pytest.mark.parametrize("endless", [b"x" * 100, b"x\n" * 50])
