@@ -55,6 +55,7 @@ SECTION_BYTES = 8 << 20
 """A section is ended and synced after this many bytes."""
 SECTION_S = 5.0
 """A section also ends after this time, which bounds the work repeated after a power cut."""
+_DELETIONS_DENIED = "allsource: deletions are not exported: this user can read them only on upgraded nodes"
 
 
 @click.command()
@@ -217,6 +218,7 @@ class Export:
                     await self._start_new(client, now, header, sink_for(path, file))
                     return
                 self._check_same(path, found.header, header)
+                await now.check_history(client, self._selection, found.mark.after)
                 async with subscribed(client, self._selection, after=found.mark.after) as events:
                     self._count, self._deletions = found.mark.count, found.mark.deletions
                     self._deletion_cursor = dict(found.mark.deletion_cursor)
@@ -224,41 +226,54 @@ class Export:
                     await self._write(client, header, events, now, sink, is_open=found.mark.continues)
 
     async def run_parquet(self, target: Target, path: Path) -> None:
-        from allsource.cli.transfer.parquet import Dataset, write_deletions
+        from allsource.cli.transfer.parquet import Dataset
 
         async with target.connect() as client:
             now = await EndPositions.of(client, self._selection)
             header = await self._header(client)
             with _claimed_directory(path):
                 dataset = Dataset(path)
-                if dataset.last is None:
-                    subscription = subscribed(client, self._selection, start=self._start)
+                if dataset.header is not None:
+                    self._check_same(path, dataset.header, header)
+                for saved in dataset.saved_cursors:
+                    await now.check_history(client, self._selection, saved)
+                if dataset.cursor:
+                    subscription = subscribed(client, self._selection, after=dataset.cursor)
                 else:
-                    self._check_same(path, dataset.last.header, header)
-                    subscription = subscribed(client, self._selection, after=dataset.last.cursor)
+                    subscription = subscribed(client, self._selection, start=self._start)
                 async with subscription as events:
                     cursor = events.cursor
+                    dataset.begin(header, cursor)
                     try:
                         async with reporting_outages(events):
                             async for exported, cursor in self._batches(events, now):
                                 if dataset.add(exported):
-                                    await asyncio.to_thread(dataset.end_section, header, cursor)
-                                    self.written = self.progress.events
+                                    self.written += await asyncio.to_thread(dataset.end_section, cursor)
                     finally:
                         self.progress.end()
-                    await asyncio.to_thread(dataset.end_section, header, cursor)
-                    self.written = self.progress.events
-                states = {
-                    record.stream: record.state
-                    async for _, records in self._new_deletions(client, header.partitions)
-                    for record in records
-                }
-                try:
-                    await asyncio.to_thread(write_deletions, deletions_path(path), states)
-                except OSError as error:
-                    note(f"allsource: deletions are not exported: {deletions_path(path)}: {error.strerror}")
-                else:
-                    self.deleted_from = set(states)
+                    self.written += await asyncio.to_thread(dataset.end_run, cursor, time.time_ns() // 1000)
+                await self._replace_deletions(client, header.partitions, deletions_path(path))
+
+    async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
+        """Write the deletions of a Parquet export. If they cannot be read, the last ones stay."""
+        from allsource.cli.transfer.parquet import write_deletions
+
+        try:
+            states = {
+                record.stream: record.state
+                async for _, records in self._new_deletions(client, partitions)
+                for record in records
+            }
+        except AccessDenied:
+            note(_DELETIONS_DENIED)
+            return
+        try:
+            await asyncio.to_thread(write_deletions, path, states)
+        except OSError as error:
+            if states or await asyncio.to_thread(path.exists):
+                note(f"allsource: deletions are not exported: {path}: {error.strerror}")
+        else:
+            self.deleted_from = set(states)
 
     @contextmanager
     def _opened(self, path: Path) -> Iterator[BinaryIO]:
@@ -323,17 +338,11 @@ class Export:
         self, client: Client, partitions: int
     ) -> AsyncIterator[tuple[int, list[DeletionRecord]]]:
         """Yield the records of the selected streams that the export lacks, for each partition that has
-        any. Raises `HistoryChanged` if the cluster has lost one that the export holds."""
+        any. Raises `AccessDenied`, and `HistoryChanged` if the cluster has lost one that the export has."""
         selection = self._selection
         for _, partition, _ in selection.sources(partitions):
             version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
-            try:
-                records, newest = await read_records(client, partition, partitions, version)
-            except AccessDenied:
-                note(
-                    "allsource: deletions are not exported: this user can read them only on upgraded nodes"
-                )
-                return
+            records, newest = await read_records(client, partition, partitions, version)
             if newest < version or any(
                 one.version == version and one.timestamp_us != timestamp_us for one in records
             ):
@@ -377,12 +386,15 @@ class Export:
                     self._count += len(exported)
                     self.written += len(exported)
                     write(text, is_last=not now.missing(cursor))
-            async for partition, records in self._new_deletions(client, header.partitions):
-                lines = [DeletionLine.of(one.stream, one.state, one.timestamp_us) for one in records]
-                self._deletions += len(lines)
-                self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
-                self.deleted_from.update(one.stream for one in records)
-                write(b"".join(map(other_bytes, lines)))
+            try:
+                async for partition, records in self._new_deletions(client, header.partitions):
+                    lines = [DeletionLine.of(one.stream, one.state, one.timestamp_us) for one in records]
+                    self._deletions += len(lines)
+                    self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
+                    self.deleted_from.update(one.stream for one in records)
+                    write(b"".join(map(other_bytes, lines)))
+            except AccessDenied:
+                note(_DELETIONS_DENIED)
         except asyncio.CancelledError:
             if is_open:
                 sink.end_section(self._section_end(cursor, continues=True))

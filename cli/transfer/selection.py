@@ -11,7 +11,13 @@ import click
 from allsource.client import Client, Subscription
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.history import pairs_of
-from allsource.storage.model.subscriptions import Cursor, EventSource, Selection, read_cursor_and_lineages
+from allsource.storage.model.subscriptions import (
+    Cursor,
+    EventSource,
+    Selection,
+    read_cursor,
+    read_cursor_and_lineages,
+)
 from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start
 
@@ -51,16 +57,29 @@ class EndPositions:
             return cls(selection.sources(partitions), events.cursor)
 
     def missing(self, cursor: str) -> int:
-        """The distance from the cursor to this end; 0 if the cursor has reached it. A source whose history
-        differs, as after a restore, counts as at least 1."""
-        at, lineages = read_cursor_and_lineages(cursor, self._sources)
-        return sum(
-            max(
-                end - at[source],
-                pairs_of(lineages.get(source, ())) != pairs_of(self._lineages.get(source, ())),
+        """The distance from the cursor to this end; 0 if the cursor has reached it."""
+        at = read_cursor(cursor, self._sources)
+        return sum(max(end - at[source], 0) for source, end in self.ends.items())
+
+    async def check_history(self, client: Client, selection: Selection, saved: str) -> None:
+        """Raise `HistoryChanged` if the cluster has lost events before a cursor that was saved before this
+        end was found. A subscription checks that when it reads a source, so this reads each source that
+        ends in another history than the cursor's."""
+        start = read_cursor(saved, self._sources)
+
+        def is_confirmed(cursor: str) -> bool:
+            at, lineages = read_cursor_and_lineages(cursor, self._sources)
+            return all(
+                pairs_of(lineages.get(source, ())) == pairs_of(self._lineages.get(source, ()))
+                for source in self._sources
+                if at[source] == start[source] > 1
             )
-            for source, end in self.ends.items()
-        )
+
+        if not is_confirmed(saved):
+            async with subscribed(client, selection, after=saved) as events:
+                async for batch in events.batches():
+                    if is_confirmed(batch.cursor):
+                        return
 
 
 def type_options(command: Callable[..., Any]) -> Callable[..., Any]:

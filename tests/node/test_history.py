@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 from contextlib import closing
+from datetime import UTC, datetime
 
 import aiohttp
 import pytest
@@ -263,20 +264,31 @@ async def test_a_member_that_outlives_a_recovery_skips_no_new_event(store):
 
 @pytest.mark.parametrize("store", ["recover"], indirect=True)
 async def test_an_export_does_not_continue_past_lost_events(store, tmp_path):
-    async def export():
-        command = ["export", str(tmp_path / "events.jsonl"), "--config", str(tmp_path / "first.yaml")]
+    async def export(form):
+        command = [
+            "export",
+            "--format",
+            form,
+            str(tmp_path / form),
+            "--config",
+            str(tmp_path / "first.yaml"),
+        ]
         command = [sys.executable, "-m", "allsource", *command]
         return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120)
 
     await store.save()
     async with store.nodes.client() as client:
-        await write(client.append, "lost", 3)
-        assert (await export()).returncode == 0
+        lost = [(STREAM, [NewEvent.json("T", "lost") for _ in range(3)], "any")]
+        await client.append_many(lost, timestamp=datetime(2021, 3, 4, tzinfo=UTC))
+        for form in ("jsonl", "parquet"):
+            assert (await export(form)).returncode == 0
+        shutil.rmtree(max((tmp_path / "parquet").iterdir()))  # as if that export had been killed
         await store.go_back()
         await write(client.append, "new", 1)  # fewer than the export has passed
-    refused = await export()
-    assert refused.returncode != 0
-    assert "history_changed" in refused.stderr
+    for form in ("jsonl", "parquet"):
+        refused = await export(form)
+        assert refused.returncode != 0
+        assert "history_changed" in refused.stderr
 
 
 @pytest.mark.parametrize("store", ["recover"], indirect=True)
