@@ -270,7 +270,8 @@ class Export:
         try:
             await asyncio.to_thread(write_deletions, path, states)
         except OSError as error:
-            if states or await asyncio.to_thread(path.exists):
+            is_stale = await asyncio.to_thread(path.exists)
+            if states or is_stale:
                 note(f"allsource: deletions are not exported: {path}: {error.strerror}")
         else:
             self.deleted_from = set(states)
