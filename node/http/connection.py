@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -40,6 +41,8 @@ AHEAD_MAX = 64 << 10
 UNSENT_BYTES = 128 << 10
 """The kernel's limit for unsent response bytes. By default it takes megabytes and asks for more only when
 half is sent, so a slow but steady reader would appear stalled for a minute."""
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+"""A Python that was built for old kernels, such as conda-forge's, lacks the name of this option."""
 WRITE_BUFFER_BYTES = 64 << 10
 """Response bytes that a transport may buffer before writers wait."""
 TAKEN_S = 0.001
@@ -98,9 +101,9 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._listener.opened(self)
         if self._certificates is not None:
             self.certified = self._certificates.shown_by(transport).user
-        if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        if _TCP_NOTSENT_LOWAT is not None:
             sock = transport.get_extra_info("socket")
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES)
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
