@@ -41,8 +41,9 @@ version_of() {
 
 # The Python to make .venv with: $PYTHON if it is set, else the first that is new enough.
 find_python() {
-    local candidate
-    for candidate in ${PYTHON:-python3 python3.14 python3.13 python3.12 python3.11}; do
+    local candidate candidates=(python3 python3.14 python3.13 python3.12 python3.11)
+    [[ -z "${PYTHON-}" ]] || candidates=("$PYTHON")
+    for candidate in "${candidates[@]}"; do
         if is_new_enough "$candidate"; then
             printf '%s' "$candidate"
             return
@@ -84,7 +85,7 @@ make_venv() {
     if is_other_python || ! usable "$VENV/bin/python"; then
         create_environment "$python" "$VENV"
     fi
-    install_locked "$VENV" "$1"
+    install_locked "$VENV" "$1" --no-compile # Python compiles the few modules that are imported
     "$VENV/bin/python" -m pip install --quiet --no-deps --no-build-isolation -e "$ROOT" ||
         fail "cannot install allsource itself; pip's message is above"
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import stat
 import subprocess
@@ -21,7 +22,7 @@ from tests.support.checkout import ROOT, Checkout
 pytestmark = pytest.mark.process
 
 INSTALL = [
-    "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/runtime.lock",
+    "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/runtime.lock --no-compile",
     "-m pip install --quiet --no-deps --no-build-isolation -e ROOT",
 ]
 MAKE = ["-m venv --clear ROOT/.venv", *INSTALL]
@@ -122,20 +123,21 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 
 
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
-WORKERS = "-n 3 --maxschedchunk 4"
-COMPILED = (
-    "-p tests.compiled tests/cluster tests/node tests/storage/model tests/simulation/test_simulation.py"
-)
+WORKERS = "-n 5 --maxschedchunk 4"
+COMPILED = "-p tests.compiled"
+PATIENT = "--timeout 1500 -o faulthandler_timeout=1490"
 ANY = "slow or not slow"
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 
 
 def full_run(markers: str) -> list[str]:
     return [
-        f"pytest -m {markers} {WORKERS} tests",
-        f"pytest -m {markers} {WORKERS} {COMPILED}",
+        f"pytest -m {markers} {WORKERS} tests --ignore tests/simulation",
+        f"pytest -m {markers} {WORKERS} {COMPILED} tests/cluster tests/node tests/storage/model",
         f"pytest -m ({markers}) and not alone -n 2 --maxschedchunk 1 integration",
         f"pytest -m ({markers}) and alone integration",
+        f"pytest -m {markers} {COMPILED} tests/simulation/test_simulation.py {PATIENT}",
+        f"pytest -m {markers} tests/simulation {PATIENT}",
     ]
 
 
@@ -199,6 +201,36 @@ def test_each_stage_of_a_full_run_can_fail_it(checkout: Checkout, failing: str) 
         script.write(f'[ "$*" != "{arguments}" ]\n')
     done = checkout.run("test", python, "--full")
     assert (done.returncode, done.stdout.splitlines()) == (1, stages[: stages.index(failing) + 1])
+
+
+def test_a_failed_stage_ends_the_tests_in_the_background(checkout: Checkout) -> None:
+    """Those would run for ten minutes, and the check for leaked processes would find them."""
+    python = checkout.python()
+    checkout.run("tool", python, "ruff")
+    with (checkout.root / ".venv/bin/pytest").open("a") as script:
+        script.write("""
+            case "$*" in
+            *--timeout*) touch "started.$$"; exec sleep 600 ;;
+            *integration) until [ "$(ls | grep -c ^started)" = 2 ]; do sleep 0.01; done; exit 1 ;;
+            esac
+        """)
+    assert checkout.run("test", python, "--full").returncode == 1
+    assert list((checkout.root.parent / "temporary").iterdir()) == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root installs the programs")
+@pytest.mark.parametrize(("tools", "calls"), [(0, [*CHECKS, *full_run("not slow")]), (1, [])])
+def test_ci_installs_its_python_and_tests_only_if_it_has_its_tools(
+    checkout: Checkout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tools: int, calls: list[str]
+) -> None:
+    shutil.copytree(ROOT / ".ci", checkout.root / ".ci")
+    (checkout.root / "scripts/deploy-tools").write_text(f"#!/bin/sh\nexit {tools}\n")
+    micromamba = tmp_path / "micromamba"
+    micromamba.write_text(f'#!/bin/sh\nmkdir -p "$5/bin" && cp "{checkout.python()}" "$5/bin/python"\n')
+    micromamba.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    done = checkout.run("../.ci/run", "")
+    assert (done.returncode, done.stdout.splitlines()) == (tools, calls), done.stderr
 
 
 def test_the_commit_hooks_run_the_same_checks() -> None:

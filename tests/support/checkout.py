@@ -52,7 +52,7 @@ class Checkout:
         """Run `scripts/launch a.yaml --json` from another directory."""
         return self.run("launch", python, "a.yaml", "--json")
 
-    def run(self, script: str, python: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    def run(self, script: str, python: Path | str, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run a script from another directory; its temporary files go to `temporary` there."""
         temporary = self.root.parent / "temporary"
         temporary.mkdir(exist_ok=True)
