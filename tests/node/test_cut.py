@@ -12,7 +12,7 @@ from allsource.cli.admin import AdminError
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
-from allsource.node import cut
+from allsource.node import assembly, cut
 from allsource.storage.files.checkpoint import CUT, read_cut
 from tests.node.observe.exposition import sampled
 from tests.support.nodes import settings_in
@@ -39,6 +39,9 @@ def _quiet():
 async def one(tmp_path, monkeypatch):
     """One node whose holds do not expire during a test."""
     monkeypatch.setattr(cut, "HOLD_S", 600.0)
+    # Deadlines must follow the clock of the hold's timer, which in a test runs slow on a busy machine.
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(assembly, "clock_us", lambda: int(loop.time() * 1e6))
     async with running(settings_in(tmp_path, 1, limits=Limits(queue_capacity=16))) as nodes:
         yield nodes
 
