@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
+from integration.forking import forking_popen
 from integration.harness import Clusters
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
 from tests.storage.postgres_server import PostgresServer
@@ -15,8 +17,20 @@ from tests.storage.postgres_server import PostgresServer
 __all__ = ["_leaves_no_process", "_session_leaves_no_process"]
 
 
+@pytest.fixture(scope="session")
+def _forking_popen(_session_leaves_no_process: None) -> Iterator[type[subprocess.Popen]]:
+    with forking_popen() as popen:
+        yield popen
+
+
 @pytest.fixture
-async def clusters(tmp_path: Path) -> AsyncIterator[Clusters]:
+def _forks(_forking_popen: type[subprocess.Popen], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork the nodes and commands that a test starts (`forking.py`)."""
+    monkeypatch.setattr(subprocess, "Popen", _forking_popen)
+
+
+@pytest.fixture
+async def clusters(tmp_path: Path, _forks: None) -> AsyncIterator[Clusters]:
     """Start clusters with `await clusters.start(3)`. They are stopped when the test ends."""
     async with AsyncExitStack() as stack:
         yield Clusters(tmp_path, stack)
