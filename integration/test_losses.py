@@ -34,6 +34,8 @@ from integration.harness import (
 UNSUSPECTING = "60s"
 """A suspicion timeout so long that the test fails before any node is suspected."""
 SEED = 20260801
+PAUSE_S = 0.04
+"""The writers' pause, as short as in a drill, so that every fault meets appends in flight."""
 
 
 async def test_a_killed_leader_is_replaced_at_once_and_nothing_is_lost(clusters: Clusters) -> None:
@@ -44,7 +46,7 @@ async def test_a_killed_leader_is_replaced_at_once_and_nothing_is_lost(clusters:
     status = await cluster.status(victim)
     assert status is not None
     assert status.owned_by(victim)
-    async with written_to(cluster, SEED) as writers:
+    async with written_to(cluster, SEED, PAUSE_S) as writers:
         killed_at = writers.now()
         cluster.kill(victim)
         assert await writers.all_accept(killed_at, ACCEPT_TIMEOUT_S) == []
@@ -57,7 +59,7 @@ async def test_a_paused_leader_is_replaced_and_acknowledges_nothing_stale(cluste
     """After the first round the writers' map is stale, so other nodes forward their requests to the paused
     node. Those requests must end when it loses leadership, not at their deadlines."""
     cluster = await clusters.start(3)
-    async with written_to(cluster, SEED) as writers:
+    async with written_to(cluster, SEED, PAUSE_S) as writers:
         random = Random(SEED)
         for _ in range(3):
             (victim,) = random.sample(cluster.ids, 1)
@@ -94,7 +96,7 @@ async def test_nodes_with_unwritable_log_output_lose_nothing_in_failovers(
     cluster.start()
     fcntl.fcntl(_pipe_of(cluster, "n3"), fcntl.F_SETPIPE_SZ, 4096)  # full after some lines
     await cluster.settled()
-    async with written_to(cluster, SEED) as writers:
+    async with written_to(cluster, SEED, PAUSE_S) as writers:
         _pipe_of(cluster, "n1").close()
         random, pids = Random(SEED), [cluster.nodes[node_id].pid for node_id in cluster.ids]
         for number in range(1, 5):
@@ -116,7 +118,7 @@ def _pipe_of(cluster: ClusterProcess, node_id: str) -> IO[bytes]:
 
 async def test_five_nodes_survive_two_kills_at_once(clusters: Clusters) -> None:
     cluster = await clusters.start(5, replication_factor=5)
-    async with written_to(cluster, SEED, pause_s=0.08) as writers:
+    async with written_to(cluster, SEED, 2 * PAUSE_S) as writers:
         round_ = await run_round(1, KILL, cluster, writers, Random(SEED), victims=2)
     assert len(round_.victims) == 2
     assert await faults(cluster, writers.history) == []
@@ -124,7 +126,7 @@ async def test_five_nodes_survive_two_kills_at_once(clusters: Clusters) -> None:
 
 async def test_killing_all_three_at_once_loses_nothing_acknowledged(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
-    async with written_to(cluster, SEED) as writers:
+    async with written_to(cluster, SEED, PAUSE_S) as writers:
         before = len(writers.history.attempts)
         cluster.kill()
         cluster.start()
@@ -136,7 +138,7 @@ async def test_killing_all_three_at_once_loses_nothing_acknowledged(clusters: Cl
 
 async def test_a_rolling_restart_by_sigterm_shows_writers_no_error(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
-    async with written_to(cluster, SEED) as writers:
+    async with written_to(cluster, SEED, PAUSE_S) as writers:
         for node_id in cluster.ids:
             assert await end(cluster, node_id) == 0
             cluster.start(node_id)

@@ -61,7 +61,7 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(
     cluster = await clusters.adopt(clusters.config(3, partitions=8))
     release.put_into(cluster)
     await cluster.start_all()
-    async with written_to(cluster) as writers, old_application(release, cluster) as progress:
+    async with written_to(cluster, pause_s=0.04) as writers, old_application(release, cluster) as progress:
 
         async def start(node_id: str) -> None:
             cluster.start(node_id)
