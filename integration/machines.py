@@ -45,7 +45,7 @@ class Machine:
         self.name = name
         self.home = directory / name / "home"
         self.home.mkdir(parents=True, exist_ok=True)
-        self.environment: dict[str, str] = {}
+        self.environment = {"PYTHONPYCACHEPREFIX": sys.pycache_prefix or ""}  # where the bytecode is
         self._hosts, switch, self._enter = (directory / name / one for one in ("hosts", "switch", "enter"))
         self._processes: list[subprocess.Popen] = []
         self.resolve({})

@@ -58,7 +58,8 @@ def lower_bounds() -> dict[str, Version]:
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest releases lack wheels for newer Pythons")
 def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
     install = ["install", "--quiet", "--no-deps", "--require-hashes", "--target", tmp_path, "-r", LOCK]
-    subprocess.run([sys.executable, "-m", "pip", *install], check=True)
+    # The tests import few of the modules, and compiling all would take longer than installing them.
+    subprocess.run([sys.executable, "-m", "pip", *install, "--no-compile"], check=True)
     installed = {
         canonicalize_name(one.name): Version(one.version) for one in distributions(path=[str(tmp_path)])
     }
