@@ -8,7 +8,9 @@ from typing import Any
 
 from integration.deploy.tools import unavailable
 
-_NAMES = ("chromium", "chromium-browser", "google-chrome")
+_NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The headless shell comes first. It is the same engine without the browser's own interface, which doubles
+the CPU time of a new tab."""
 
 
 def launch_options() -> dict[str, Any]:
