@@ -18,7 +18,7 @@ Shared code:
 - `output`, `show` and `numbers` format output; `atomic_file` writes files
 - `records` splits JSON input, and `event_fields` parses it
 - `cut` finds a consistent cut
-- `legacy_data_dir` and `postgres_check` run checks before a node starts
+- `preflight` runs checks before a node starts
 
 Each command is imported on first use, so a node does not load the others. Results go to standard output, as
 JSON with `--json`; progress and errors go to standard error. The exit status is 0 only on success, and

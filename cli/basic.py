@@ -37,8 +37,7 @@ from allsource.cli.show import event_json, event_line, partition_line, tag_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import Client
 from allsource.client.arguments import Consistency
-from allsource.client.client import PAGE_EVENTS
-from allsource.client.limits import limits_of
+from allsource.client.client import PAGE_EVENTS, limits_of
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat

@@ -13,14 +13,14 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import echo, echo_json, note
-from allsource.cli.postgres_check import require_driver, schema_fault
+from allsource.cli.preflight import require_driver, schema_fault
 from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
 from allsource.config import compat
-from allsource.config.describe import describe
 from allsource.config.durability import guarantee_of
+from allsource.config.fields import describe
 from allsource.config.file_permissions import exposures
+from allsource.config.listening import exposure_of, transition_of
 from allsource.config.load import ConfigFault, Fault, load_settings
-from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import read_users

@@ -10,8 +10,7 @@ import click
 
 from allsource.cli.config_file import config_argument
 from allsource.cli.control.processes import die_with_parent
-from allsource.cli.legacy_data_dir import reject_misplaced_data
-from allsource.cli.postgres_check import require_platform
+from allsource.cli.preflight import reject_misplaced_data, require_platform
 from allsource.config.file_permissions import exposures
 from allsource.config.listening import nodes_named
 from allsource.config.load import load_settings

@@ -26,7 +26,6 @@ from typing import Any, NamedTuple
 import click
 
 from allsource.cli.config_file import config_argument
-from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.options import (
     NOTHING_CHANGED,
     confirm,
@@ -35,7 +34,7 @@ from allsource.cli.options import (
     yes_option,
 )
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
-from allsource.cli.postgres_check import require_platform
+from allsource.cli.preflight import reject_misplaced_data, require_platform
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
 from allsource.cluster.membership.changes import by_id, is_awaited

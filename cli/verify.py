@@ -17,12 +17,11 @@ from rich.console import Console
 from rich.progress import Progress
 
 from allsource.cli.config_file import optional_config_argument, require_config
-from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import echo_json, say, to_type
-from allsource.cli.postgres_check import require_platform
+from allsource.cli.preflight import reject_misplaced_data, require_platform
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.reconcile.local_replicas import recorded_damage

@@ -12,7 +12,7 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
 from allsource.client import tls_context
-from allsource.cluster.protocol.access_token import read_access_token
+from allsource.cluster.protocol.user_proof import read_access_token
 from allsource.cluster.sockets.http import connector
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings

@@ -5,16 +5,15 @@
 * `values`: the kinds of value (sizes, durations, ...) and their syntax.
 * `addresses`: hosts and addresses as text.
 * `connection_string`: the syntax of PostgreSQL connection strings.
-* `listening`: where a node listens, and which node belongs to a machine.
+* `listening`: where a node listens, what that exposes, and which node belongs to a machine.
 * `rules`: constraints between settings.
 * `text_file`: reads a small text file in any common encoding, up to a size limit.
 * `placeholders`: recognizes an unexpanded `${NAME}`.
 * `document`: a YAML parser that keeps line numbers. `yaml_loader`: its handling of tabs.
-* `fields`: the schema as a list.
+* `fields`: the schema as a list, and the effective settings as YAML.
 * `load`: builds `Settings` from the file, the environment and overrides, or raises `ConfigFault`.
-* `describe`: prints the effective settings as YAML.
 * `durability`: describes what an acknowledgement guarantees.
-* `network_exposure`, `file_permissions`: warnings about unprotected ports and readable secrets.
+* `file_permissions`: warnings about readable secrets.
 * `admin_key`: signs and verifies administrative HTTP requests.
 * `version`, `compat`: the version, and the old names and forms of the releases. Every package may use them.
 * `upgraded`: what stays valid in the config file of a cluster that release 0.1 created.

@@ -11,6 +11,9 @@ from dataclasses import MISSING, dataclass, fields
 from functools import cache
 from typing import Any, get_type_hints
 
+import yaml
+
+from allsource.config.durability import guarantee_of
 from allsource.config.schema import (
     AuthSettings,
     HttpSettings,
@@ -21,7 +24,7 @@ from allsource.config.schema import (
     StorageSettings,
     TlsSettings,
 )
-from allsource.config.values import Duration, Kind
+from allsource.config.values import Count, Duration, Kind
 
 SECTIONS: dict[str, type] = {
     "limits": Limits,
@@ -74,3 +77,31 @@ def keys_of(cls: type) -> list[str]:
     """The keys allowed in the mapping that is loaded into `cls`."""
     extra = [*SECTIONS, NODES] if cls is Settings else []
     return [*fields_of(cls), *extra]
+
+
+def describe(settings: Settings) -> str:
+    """The settings as YAML in schema order, below a comment that states the durability guarantee.
+
+    It includes defaults. Secrets are masked. The mask is too short to be a secret, so the loader rejects
+    the output if it is used as a config file unchanged.
+    """
+    promise = guarantee_of(settings)
+    top = _scalars(settings)
+    if promise.durability != settings.durability:
+        del top["durability"]  # it has no effect with this backend
+    for section in SECTIONS:
+        top[section] = _scalars(getattr(settings, section))
+    top[NODES] = [_scalars(node) for node in settings.nodes]
+    text: str = yaml.safe_dump(top, sort_keys=False, allow_unicode=True, width=1000)
+    return f"# durability {promise.durability}: {promise.meaning}\n{text}"
+
+
+def _scalars(part: Any) -> dict[str, Any]:
+    """The scalar settings of one object, in config file syntax. Unset ones are omitted."""
+    values: dict[str, Any] = {}
+    cls: type = type(part)
+    for key, setting in fields_of(cls).items():
+        text = setting.kind.show(getattr(part, setting.field))
+        if text:
+            values[key] = int(text) if isinstance(setting.kind, Count) else text
+    return values

@@ -12,8 +12,13 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from allsource.config.fields import fields_of
-from allsource.config.listening import http_listen_address, listen_address
-from allsource.config.network_exposure import exposure_of, reachable_nodes, transition_of
+from allsource.config.listening import (
+    exposure_of,
+    http_listen_address,
+    listen_address,
+    reachable_nodes,
+    transition_of,
+)
 from allsource.config.schema import NODES_MAX, AuthSettings, Limits, NodeSettings, Settings, TlsSettings
 from allsource.config.values import EXAMPLE_SECRET, Secret, is_unspecified, written_duration, written_size
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 import signal
 
-from allsource.cli.launch import shop
+from allsource.cli.launch import demo
 from allsource.cli.targets import connect
 from allsource.client.consuming.retry import persist
 from allsource.config.load import load_settings
@@ -25,7 +25,7 @@ async def test_the_demo_survives_a_killed_node_with_tls_and_users_and_can_be_rem
 
     async def more_orders(client) -> None:
         async def count() -> int:
-            return len(await persist(lambda: client.list_streams(prefix=shop.ORDERS)))
+            return len(await persist(lambda: client.list_streams(prefix=demo.ORDERS)))
 
         before = await count()
         async with asyncio.timeout(PATIENCE_S):
@@ -48,5 +48,5 @@ async def test_the_demo_survives_a_killed_node_with_tls_and_users_and_can_be_rem
         removal = fenced((README.parent / "docs/demo.md").read_text(), "sh")[-1]
         await shell(f"set -e\n{removal}", config.parent, ALLSOURCE_CONFIG=str(config))
         async with connect(load_settings(config)) as client:
-            assert await client.list_streams(prefix=shop.PREFIX) == []
-            assert await client.group(shop.GROUP).parked() == []
+            assert await client.list_streams(prefix=demo.PREFIX) == []
+            assert await client.group(demo.GROUP).parked() == []

@@ -34,8 +34,7 @@ from allsource.cluster.protocol.user_proof import NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
 from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
-from allsource.config.listening import http_listen_address, listen_address
-from allsource.config.network_exposure import transition_of
+from allsource.config.listening import http_listen_address, listen_address, transition_of
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts

@@ -44,8 +44,7 @@ from allsource.config import compat
 from allsource.config.document import ConfigFault
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import is_open_to_others
-from allsource.config.listening import http_listen_address, listen_address
-from allsource.config.network_exposure import exposure_of, transition_of
+from allsource.config.listening import exposure_of, http_listen_address, listen_address, transition_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
 from allsource.config.values import is_ip_address, is_loopback, written_address

@@ -34,7 +34,7 @@ from allsource.cluster.membership.status import (
     RetentionHold,
 )
 from allsource.config.durability import guarantee_of
-from allsource.config.network_exposure import exposure_of, transition_of
+from allsource.config.listening import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.config.version import VERSION

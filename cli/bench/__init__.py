@@ -1,8 +1,7 @@
 """`allsource bench`: measures a cluster's performance as its clients see it.
 
 - `command` runs the `workloads`, or the `growth` measurement, and formats the results.
-- `events` generates the data, and `measure` times it.
-- `environment` describes the machine.
+- `events` generates the data, and `measure` times it and describes the machine.
 
 All results come from the client library and real processes. The loops are closed: a worker sends its next
 request when the previous one returns. CPU time comes from the kernel (`/proc/PID/stat`), separately for the

@@ -12,10 +12,9 @@ from typing import Any, BinaryIO, TypeVar
 
 import click
 
-from allsource.cli.bench.environment import machine_facts
 from allsource.cli.bench.growth import COLUMNS as GROWTH
 from allsource.cli.bench.growth import GrowthResult, grow, sizes
-from allsource.cli.bench.measure import WorkloadResult, median_round
+from allsource.cli.bench.measure import WorkloadResult, machine_facts, median_round
 from allsource.cli.bench.workloads import WORKLOADS, Bench
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode

@@ -1,17 +1,30 @@
-"""Runs closed loops and measures their latency and CPU time."""
+"""Measures the latency and CPU time of closed loops, and describes the machine that they run on."""
 
 from __future__ import annotations
 
 import asyncio
+import os
+import platform
+import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
+from allsource.cli.bench.events import Events
 from allsource.cli.control.cluster import Node
-from allsource.cli.numbers import percentile
+from allsource.cli.numbers import percentile, show_ms
+from allsource.config.durability import guarantee_of
+from allsource.config.schema import Settings
+from allsource.node.compiled import loading
+from allsource.storage.files.durable import fsync
+from allsource.storage.model.printable import pluralize
 
 Operation = Callable[[int], Awaitable[int]]
 """Makes one request for the given worker number, and returns how many units (events, reads) it handled."""
+
+_SYNCS = 50
+_BLOCK = b"\0" * 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,3 +119,60 @@ async def closed_loop(
     await asyncio.gather(measuring, *map(work, range(workers)))
     server_cpu, client_cpu = measuring.result()
     return WorkloadResult(workload, unit, units, seconds, latencies, server_cpu, client_cpu)
+
+
+# -- the machine
+
+
+def machine_facts(settings: Settings, directory: Path, seconds: float) -> dict[str, str]:
+    """Machine and settings, by name."""
+    durability = guarantee_of(settings).durability
+    return {
+        "processor": f"{_processor()}, {pluralize(os.cpu_count() or 1, 'core')},"
+        " shared by servers and client",
+        "system": f"{platform.system()} {platform.release()}",
+        "python": f"{platform.python_implementation()} {platform.python_version()}; nodes started from here"
+        f" are {'compiled' if loading.usable() else 'pure Python (allsource compile makes them faster)'}",
+        "disk": f"{_filesystem(directory)}; fdatasync of 4 KiB {show_ms(_sync_s(directory))} ms (median)",
+        "cluster": f"{pluralize(len(settings.nodes), 'node')},"
+        f" {pluralize(settings.partitions, 'partition')}, each on"
+        f" {pluralize(settings.replication_factor, 'node')}; storage {settings.storage.backend},"
+        f" durability {durability}",
+        "workload": f"events of {Events().average_bytes} bytes of JSON on average, of five kinds;"
+        f" {seconds:g} s each after a warm-up",
+    }
+
+
+def _processor() -> str:
+    """The processor's model (Linux), else what Python knows."""
+    path = Path("/proc/cpuinfo")
+    for line in path.read_text().splitlines() if path.exists() else ():
+        key, _, value = line.partition(":")
+        if key.strip() == "model name":
+            return value.strip()
+    return platform.machine()
+
+
+def _filesystem(directory: Path) -> str:
+    """The type of the file system that holds the directory: the longest mount point above it."""
+    mounts = Path("/proc/mounts")
+    best, kind = "", "unknown file system"
+    for line in mounts.read_text().splitlines() if mounts.exists() else ():
+        _, point, type_, *_ = line.split()
+        if directory.resolve().is_relative_to(point) and len(point) >= len(best):
+            best, kind = point, type_
+    return kind
+
+
+def _sync_s(directory: Path) -> float:
+    """Median time of a small write and `fdatasync`, in seconds."""
+    sync = getattr(os, "fdatasync", fsync)  # macOS has no fdatasync
+    times = []
+    with tempfile.TemporaryFile(dir=directory) as file:
+        for _ in range(_SYNCS):
+            begun = time.perf_counter()
+            file.write(_BLOCK)
+            file.flush()
+            sync(file.fileno())
+            times.append(time.perf_counter() - begun)
+    return percentile(times, 50)

@@ -1,9 +1,9 @@
 """`allsource certs`: creates and checks a cluster's certificates.
 
 - `command` defines the subcommands and prints their results.
-- `issue` builds a certificate, and `inspection` finds its problems. Both take keys and dates as arguments.
+- `issue` builds a certificate and finds its problems. It takes keys and dates as arguments.
 - `places` locates the files, and `files` reads and writes them.
-- `making` creates and renews certificates, and `rotation` replaces a CA.
+- `making` creates and renews certificates, and replaces a CA.
 - `checking` checks all files, and confirms with a real in-memory TLS handshake.
 
 Nodes and clients only read the files that `tls` names, and do not depend on this package.

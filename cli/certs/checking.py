@@ -15,12 +15,12 @@ from typing import NamedTuple, TypeVar
 from cryptography import x509
 
 from allsource.cli.certs.files import BadFile, read_certificates, read_key
-from allsource.cli.certs.inspection import date_problem, name_problems
+from allsource.cli.certs.issue import date_problem, name_problems
 from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import display_path, to_type
 from allsource.cluster.protocol.certificate_names import CertificateSubject
-from allsource.cluster.sockets.pem import for_openssl
-from allsource.cluster.transport.tls_probe import greet
+from allsource.cluster.sockets.tls import for_openssl
+from allsource.cluster.transport.certificates import greet
 from allsource.config.file_permissions import is_open_to_others
 from allsource.config.schema import NodeSettings
 from allsource.config.values import is_unspecified

@@ -161,7 +161,7 @@ def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
     The new CA signs from now on, and both CAs are trusted. Next, renew the certificates of all nodes or all
     clients. When the new certificates are in use, remove the old CA with `allsource certs drop-authority`.
     """
-    from allsource.cli.certs.rotation import start_rotation
+    from allsource.cli.certs.making import start_rotation
 
     done, is_cross_signed = start_rotation(places_of(file, authorities), side, _now())
     show_done(done)
@@ -184,7 +184,7 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, dry_run: bo
 
     Afterwards, nodes reject certificates signed by an older CA.
     """
-    from allsource.cli.certs.rotation import drop, to_drop
+    from allsource.cli.certs.making import drop, to_drop
 
     places = places_of(file, authorities)
     old = to_drop(places, side)

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.issue import Authority
 from allsource.cli.output import display_path
-from allsource.cluster.sockets.pem import read_pem
+from allsource.cluster.sockets.tls import read_pem
 from allsource.config.text_file import NotText
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE
 

@@ -1,13 +1,15 @@
-"""Builds certificates that satisfy RFC 5280 and OpenSSL's strict mode, the default since Python 3.13.
+"""Builds certificates, and checks one against a node, a host and a time.
 
 Uses no files and no clock. Only the signatures are random.
+
+What it builds satisfies RFC 5280 and OpenSSL's strict mode, the default since Python 3.13.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Sequence
-from datetime import datetime
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from cryptography import x509
@@ -17,6 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.values import is_loopback, is_unspecified
+from allsource.storage.model.printable import pluralize
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 
@@ -24,6 +27,9 @@ _PURPOSES = {
     "node": [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
     "user": [ExtendedKeyUsageOID.CLIENT_AUTH],
 }
+
+SOON = timedelta(days=30)
+"""A certificate that expires within this time should be replaced now."""
 
 
 def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
@@ -163,3 +169,63 @@ def _host(name: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
         return x509.DNSName(name)
+
+
+# -- checking
+
+
+def date_problem(certificate: x509.Certificate, now: datetime) -> str | None:
+    """Describe why the certificate is invalid now or expires soon; None if neither applies."""
+    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    if now < begin:
+        return f"is not valid before {begin:%Y-%m-%d %H:%M} UTC; check this machine's clock"
+    if now > end:
+        return f"expired on {end:%Y-%m-%d}"
+    if end - now <= SOON:
+        return f"expires on {end:%Y-%m-%d}, in {pluralize((end - now).days, 'day')}"
+    return None
+
+
+def name_problems(
+    certificate: x509.Certificate, whom: CertificateSubject, host: str | None
+) -> Iterator[str]:
+    """Describe the names that the certificate lacks. `host` is the node's address, or None if unknown."""
+    if whom.uri not in (uris := uris_in(certificate)):
+        yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"
+    hosts = hosts_in(certificate)
+    if host is not None and not any(_is_named(host, name) for name in hosts):
+        yield f"does not name the host {host}, so clients reject it; it names {_listed(hosts)}"
+
+
+def uris_in(certificate: x509.Certificate) -> list[str]:
+    """The URIs among the subject's alternative names."""
+    return _alternatives(certificate).get_values_for_type(x509.UniformResourceIdentifier)
+
+
+def hosts_in(certificate: x509.Certificate) -> list[str]:
+    """The names and addresses of hosts among the subject's alternative names."""
+    names = _alternatives(certificate)
+    return [
+        *names.get_values_for_type(x509.DNSName),
+        *map(str, names.get_values_for_type(x509.IPAddress)),
+    ]
+
+
+def _alternatives(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+    try:
+        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return x509.SubjectAlternativeName([])
+
+
+def _is_named(host: str, name: str) -> bool:
+    """Whether a certificate for `name` is one for `host` (RFC 9525 §6.3: `*` stands for one label)."""
+    try:
+        return ipaddress.ip_address(host) == ipaddress.ip_address(name)
+    except ValueError:
+        host, name = host.lower().removesuffix("."), name.lower()
+        return host == name or (name.startswith("*.") and host.partition(".")[2] == name[2:])
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names) or "none"

@@ -17,7 +17,7 @@ from allsource.cli.control.cluster import ClusterFault, write_config
 from allsource.cli.control.ports import LOOPBACK
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
-from allsource.cli.postgres_check import require_driver
+from allsource.cli.preflight import require_driver
 from allsource.config.backends import BACKENDS
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, read_document
 from allsource.config.fields import keys_of

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.history import History
 from allsource.cli.drill.rounds import InjectedFault
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 
 POLL_S = 0.1
 

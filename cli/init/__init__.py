@@ -2,6 +2,5 @@
 
 - `plan` chooses the nodes' addresses and renders the config file
 - `files` writes it, with the certificates, the first user and `.gitignore`
-- `steps` words the instructions that follow
-- `command` is the command line
+- `command` is the command line, and words the instructions that follow
 """

@@ -1,20 +1,45 @@
-"""The command line of `allsource init`."""
+"""The command line of `allsource init`, and the instructions that it prints.
+
+Each indented line of the instructions can be pasted into a shell.
+"""
 
 from __future__ import annotations
 
+import os
+import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
-from allsource.cli.init.files import create
-from allsource.cli.init.plan import DEFAULT_NAME, DEFAULT_NODES, hosts_plan, local_plan, parse_hosts
-from allsource.cli.init.steps import next_steps
+from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
+from allsource.cli.init.files import CERTIFICATE_DAYS, authority_directory, create
+from allsource.cli.init.plan import (
+    DEFAULT_NAME,
+    DEFAULT_NODES,
+    HTTP_PORT,
+    PORT,
+    TLS_FILES,
+    USERS_FILE,
+    Plan,
+    address_of,
+    hosts_plan,
+    local_plan,
+    parse_hosts,
+)
 from allsource.cli.options import NewPath
-from allsource.cli.output import our_command, say
+from allsource.cli.output import our_command, say, to_type
+from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.schema import NODES_MAX
-from allsource.config.values import Name
+from allsource.config.values import Name, written_address
+from allsource.storage.model.printable import pluralize
 
 _DEFAULT_USER = "admin"
+
+EXAMPLE_APPEND = """append hello '{"name": "world"}' --type Greeted"""
+EXAMPLE_BODY = '{"expected_version": "any", "events": [{"type": "Greeted", "data": {"name": "world"}}]}'
+
+_REMOTE_DIRECTORY = "allsource"
 
 
 def _hosts(_context: click.Context, _parameter: click.Parameter, lists: tuple[str, ...]) -> list[str]:
@@ -70,3 +95,69 @@ def init(directory: Path, count: int | None, hosts: list[str], name: str, user: 
     for line in next_steps(plan, directory, token, our_command(directory.resolve())):
         say(line)
     return 0
+
+
+def next_steps(plan: Plan, directory: Path, token: str, command: str) -> Iterator[str]:
+    """The lines to print. `command` runs `allsource` on this machine."""
+    nodes = pluralize(len(plan.nodes), "node")
+    where = "this machine" if plan.is_local else ", ".join(node.host for node in plan.nodes)
+    yield f"Created {directory / LOCAL_CONFIG}: {nodes} on {where}."
+    if token:
+        yield f"Created certificates for {CERTIFICATE_DAYS} days, and the user {plan.user} with all roles."
+    if not directory.samefile("."):
+        yield from ("", "Run the commands below in that directory:")
+        yield f"  cd {'./' if str(directory).startswith('-') else ''}{shlex.quote(str(directory))}"
+    if plan.is_local:
+        yield from ("", "Start the cluster, and leave it running:", f"  {command} launch")
+    else:
+        yield from _deployment(plan)
+    yield from _first_append(plan, token, command)
+    if notes := list(_notes(plan, directory)):
+        yield from ("", *notes)
+
+
+def _deployment(plan: Plan) -> Iterator[str]:
+    yield from ("", "Copy to each machine the files that its node needs:")
+    unpack = shlex.quote(f"mkdir -p {_REMOTE_DIRECTORY} && tar -xof - -C {_REMOTE_DIRECTORY}")
+    for node in plan.nodes:
+        files = shlex.join([str(LOCAL_CONFIG), USERS_FILE, *node.tls_files])
+        yield f"  tar -cf - {files} | ssh {node.host} {unpack}"
+    yield ""
+    yield f"On each machine, install allsource, open TCP ports {PORT} and {HTTP_PORT}, and start its node."
+    yield "The first start needs all nodes, in any order:"
+    for node in plan.nodes:
+        yield f"  cd {_REMOTE_DIRECTORY} && {to_type('node', '--id', node.id)}    # on {node.host}"
+
+
+def _first_append(plan: Plan, token: str, command: str) -> Iterator[str]:
+    first = plan.nodes[0]
+    curl, scheme = "curl -g" if ":" in first.host else "curl", "http"
+    if token:
+        yield from ("", f"This is the access token of {plan.user}. Save it now; it is shown only once:")
+        yield f"  export {SECRET_VARIABLE}={shlex.quote(token)}"
+        curl += f' --cacert {TLS_FILES["peer_ca"]} -H "authorization: Bearer ${SECRET_VARIABLE}"'
+        scheme = "https"
+    url = f"{scheme}://{written_address(first.host, first.http_port)}/v1/streams/hello/events"
+    yield from (
+        "",
+        f"Append and read{' in a second terminal' if plan.is_local else ''}, in this directory:",
+    )
+    yield f"  {curl} {url} -H content-type:application/json -d '{EXAMPLE_BODY}'"
+    yield f"  {command} {EXAMPLE_APPEND}"
+    yield f"  {command} read hello"
+    yield f"  {command} status"
+
+
+def _notes(plan: Plan, directory: Path) -> Iterator[str]:
+    if not plan.is_local:
+        yield (
+            f"Keep {authority_directory(plan)} private and off the nodes' machines. You need it to renew"
+            " certificates, and its keys can impersonate any node or client."
+        )
+        if any(address_of(node.host) for node in plan.nodes):
+            yield "A node that is listed by address must keep that address. With a host name, it can move."
+    if len(plan.nodes) < 3:
+        yield "With fewer than 3 nodes, the cluster accepts no appends while a node is down."
+    named = os.environ.get(CONFIG_VARIABLE)
+    if named and os.path.realpath(named) != os.path.realpath(directory / LOCAL_CONFIG):
+        yield f"${CONFIG_VARIABLE} names {named} and takes precedence over the new file; unset it first."

@@ -16,7 +16,7 @@ from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import LOCAL_CONFIG, find_config, require_config
 from allsource.cli.init.plan import USERS_FILE, Plan, config_text, local_plan
 from allsource.cli.output import note
-from allsource.cli.postgres_check import require_platform
+from allsource.cli.preflight import require_platform
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
 from allsource.storage.files.durable import FILE_MODE
@@ -118,9 +118,9 @@ def _secure(plan: Plan, config: Path) -> str:
     # Imported here because `launch` and `drill` need none of these, and `cryptography` is slow to load.
     from allsource.cli.certs.making import Terms, make_missing
     from allsource.cli.certs.places import TlsPaths
+    from allsource.cli.users.edit import grants_of
     from allsource.cli.users.files import UsersFiles
-    from allsource.cli.users.grant_options import grants_of
-    from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
+    from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
     from allsource.node.admission.grants import ROLES
     from allsource.node.admission.users import User
 

@@ -6,7 +6,7 @@
 - `lines` is the display for pipes and JSON; `table` is the display for terminals, with process and disk
   statistics.
 - `overview` and `layout` (both pure) compute the table's content.
-- `demo` runs the sample traffic of `--demo`, which `shop` (pure) defines.
+- `demo` runs the sample traffic of `--demo`.
 
 In production, run each `allsource node` under the machine's own supervisor.
 """

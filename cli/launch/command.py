@@ -19,12 +19,11 @@ from allsource.cli.init.files import found_or_created_config
 from allsource.cli.launch.lines import JsonDisplay, PlainDisplay, all_exited_message
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Display, Supervisor
 from allsource.cli.launch.watch import watch
-from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import note, to_type
-from allsource.cli.postgres_check import require_driver
+from allsource.cli.preflight import reject_misplaced_data, require_driver
 from allsource.cli.targets import connect
 from allsource.cli.web import web_of
 from allsource.config.durability import guarantee_of
@@ -38,7 +37,7 @@ from allsource.config.listening import (
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 
 RESTART_HELP = (
     "Restart a node that exits, with a backoff of 0.5 to 10 s. Gives up on a node that exits with an"

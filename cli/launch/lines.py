@@ -10,13 +10,12 @@ from typing import Any
 
 from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.status import merge_statuses
-from allsource.cli.init.steps import EXAMPLE_APPEND, EXAMPLE_BODY
+from allsource.cli.init.command import EXAMPLE_APPEND, EXAMPLE_BODY
 from allsource.cli.launch.supervisor import Child
 from allsource.cli.output import echo_json, note, our_command, say
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.durability import guarantee_of
-from allsource.config.listening import local_http_address
-from allsource.config.network_exposure import exposure_of, transition_of
+from allsource.config.listening import exposure_of, local_http_address, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.replica.exit import NOT_AGAIN

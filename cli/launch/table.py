@@ -24,7 +24,7 @@ from allsource.cli.launch.supervisor import Child
 from allsource.cli.launch.watch import Unlaunched
 from allsource.cli.web import web_of
 from allsource.config.schema import Settings
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.model.printable import printable
 
 _REFRESH_PER_S = 4

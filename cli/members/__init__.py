@@ -1,9 +1,9 @@
 """`allsource cluster`: shows and changes the cluster's membership.
 
-- `command` defines the subcommands.
+- `command` defines the subcommands, and displays a change until it is done.
 - `api` calls the nodes over HTTP, with an access token or signed with the cluster secret.
 - `progress` computes from their responses how far a change is.
-- `report` formats plans and progress, and `screen` displays them.
+- `report` formats plans and progress.
 
 The cluster moves the replicas itself, so a change continues when the command exits.
 """

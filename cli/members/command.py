@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -12,16 +15,30 @@ from allsource.cli.config_file import config_argument, config_option
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
-from allsource.cli.members.progress import Progress, is_empty, listening, living, progress, voters
+from allsource.cli.members.progress import (
+    Progress,
+    TimeEstimate,
+    is_empty,
+    listening,
+    living,
+    progress,
+    voters,
+)
 from allsource.cli.members.report import (
     ADDRESS_COLUMNS,
+    MEMBER_COLUMNS,
+    MOVE_COLUMNS,
     PLAN_COLUMNS,
     Planned,
     check_health,
     elsewhere,
+    head,
+    member_rows,
+    missing_replicas,
+    move_rows,
+    progress_line,
     status_json,
 )
-from allsource.cli.members.screen import show, watch
 from allsource.cli.options import (
     check_option,
     confirm,
@@ -29,7 +46,7 @@ from allsource.cli.options import (
     json_option,
     yes_option,
 )
-from allsource.cli.output import echo_json, echo_table, note, say, to_type
+from allsource.cli.output import echo_json, echo_table, note, plain_table, say, to_type
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
@@ -45,6 +62,11 @@ _HOW_TO_MOVE = (
     "To move a cluster to new machines, apply a file that names its old and its new nodes, start the new"
     " nodes with that file, and then apply a file that names only the new nodes"
 )
+
+POLL_INTERVAL_S = 0.5
+LINE_EVERY_S = 5.0
+"""The interval between progress lines in a pipe."""
+_MOVES_SHOWN = 12
 
 
 @click.group()
@@ -363,3 +385,89 @@ async def _wait(change: _Change, version: int) -> None:
         await watch(api, version, until_done=True, check=check)
     if leaving:
         note(f"the data directories of removed nodes may still hold events: {', '.join(sorted(leaving))}")
+
+
+# -- displaying a change until it is done: live on a terminal, or as occasional lines in a pipe
+
+
+async def watch(
+    api: ClusterApi, version: int, *, until_done: bool, check: Callable[[Progress], None] = lambda _: None
+) -> None:
+    """Show the progress toward this version of the map or a newer one, until done or indefinitely. `check`
+    may raise before a result is shown as done."""
+    estimate = TimeEstimate()
+    with _Screen() as screen:
+        while True:
+            now = progress(await api.statuses(), version)
+            if now is not None:
+                if now.is_done:
+                    check(now)
+                estimate.add(time.monotonic(), now.newest.lacking)
+                screen.show(now, estimate.left_s())
+                if until_done and now.is_done:
+                    return
+            try:
+                await api.map()  # learns the addresses of new members
+            except NoResponse as error:  # the change resumes when the nodes restart
+                screen.show_no_response(f"{error.message}; trying again")
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def show(now: Progress) -> None:
+    """Print the current member status."""
+    say(head(now))
+    echo_table("", MEMBER_COLUMNS, member_rows(now))
+    if now.newest.moves:
+        echo_table("moves", MOVE_COLUMNS, move_rows(now))
+    for line in missing_replicas(now):
+        say(line)
+    if not now.is_done:
+        say(progress_line(now, None))
+
+
+def _lines(now: Progress, left_s: float | None) -> list[str]:
+    rows = move_rows(now)
+    moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
+    more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
+    members = plain_table(MEMBER_COLUMNS, member_rows(now))
+    return [head(now), *members, *moves, *more, *missing_replicas(now), progress_line(now, left_s)]
+
+
+class _Screen:
+    """A context manager for the live display. The last frame stays on the screen."""
+
+    def __init__(self) -> None:
+        self._live = None
+        self._printed, self._printed_at = "", 0.0
+        if sys.stdout.isatty():
+            from rich.live import Live  # not imported for pipes
+
+            self._live = Live(auto_refresh=False)
+
+    def __enter__(self) -> _Screen:
+        if self._live is not None:
+            self._live.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._live is not None:
+            self._live.stop()
+
+    def show(self, now: Progress, left_s: float | None) -> None:
+        """Update the display, or print a line if the progress has changed."""
+        self._show(_lines(now, left_s), progress_line(now, left_s), is_last=now.is_done)
+
+    def show_no_response(self, sentence: str) -> None:
+        """Replace the display with a notice that no node responds, since it may be outdated."""
+        self._show([sentence], sentence)
+
+    def _show(self, lines: Sequence[str], line: str, *, is_last: bool = False) -> None:
+        """Show `lines` on a terminal, or `line` in a pipe."""
+        if self._live is not None:
+            from rich.text import Text
+
+            self._live.update(Text("\n".join(lines)), refresh=True)
+            return
+        if line != self._printed and (is_last or time.monotonic() - self._printed_at >= LINE_EVERY_S):
+            note(line)
+            self._printed, self._printed_at = line, time.monotonic()

@@ -57,7 +57,7 @@ from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
-from allsource.client.limits import limits_of
+from allsource.client.client import limits_of
 from allsource.storage.model.deletions import INTACT, DeletionState
 from allsource.storage.model.partition import is_reserved, partition_of
 from allsource.storage.model.printable import pluralize

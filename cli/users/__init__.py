@@ -1,7 +1,7 @@
 """`allsource users`: edits the users file and creates access tokens.
 
 - `command` defines the subcommands.
-- `edit` changes the file's text, and `grant_options` converts options to grants (both pure).
+- `edit` changes the file's text, and converts options to grants (pure).
 - `files` locates, reads and replaces the file.
 
 The meaning of a grant and its enforcement belong to `node.admission`.

@@ -17,11 +17,9 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import display_path, echo, echo_json, echo_table, note, say, to_type
-from allsource.cli.users.edit import UsersDocument, grant_in_file
+from allsource.cli.users.edit import UsersDocument, grant_in_file, grants_of, in_words
 from allsource.cli.users.files import UsersFiles, users_files_of
-from allsource.cli.users.grant_options import grants_of, in_words
-from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
-from allsource.cluster.protocol.user_proof import TOKENS_MAX
+from allsource.cluster.protocol.user_proof import SECRET_BYTES, TOKENS_MAX, AccessToken
 from allsource.config.document import ConfigFault, Fault
 from allsource.config.file_permissions import exposure
 from allsource.node.admission.file import users_in

@@ -16,8 +16,7 @@
   incarnations       detects a peer that started from an outdated data directory
   origin             identifies which founding of the cluster a node belongs to
   log_formats        tells peers which log format each member can read
-  access_token       users' access tokens
-  user_proof         authenticates a client by secret, token or certificate
+  user_proof         authenticates a client by secret, access token or certificate
   certificate_names  the node and user identities in certificates
   redial             the reconnect backoff
   session            the protocol state of one connection: bytes in, bytes and events out

@@ -19,7 +19,7 @@ attacker who dials gets no MAC to test guesses against.
 
 The key for peers is the cluster secret (`secret`). The key for clients is the client secret
 (`client_secret`), by default derived from the cluster secret by a one-way function, so that a client cannot
-act as a peer. A client may instead authenticate as a user, with an access token (`access_token`).
+act as a peer. A client may instead authenticate as a user, with an access token (`user_proof`).
 
 Peers also challenge each other about the earlier starts that they remember. A data directory that does not
 know such a start is an outdated copy, and is rejected (`incarnations`). Each side also names the founding
@@ -36,7 +36,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from allsource.cluster.protocol.access_token import AccessToken, read_access_token
 from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake_frames import (
@@ -73,7 +72,14 @@ from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, 
 from allsource.cluster.protocol.log_formats import FormatCheck, NoFormatCheck
 from allsource.cluster.protocol.origin import NoOriginCheck, Origin, OriginCheck
 from allsource.cluster.protocol.payload import malformed, unpack
-from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers, OpenedProof, open_proof
+from allsource.cluster.protocol.user_proof import (
+    AccessToken,
+    KnownUsers,
+    NoUsers,
+    OpenedProof,
+    open_proof,
+    read_access_token,
+)
 from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.identity import Identity
 

@@ -81,7 +81,7 @@ class ProofBody(NamedTuple):
     user: str = ""
     """The user of the client's token."""
     masked: bytes = b""
-    """The token's masked secret (`access_token`)."""
+    """The token's masked secret (`user_proof`)."""
 
     def listed(self) -> tuple[Any, ...]:
         """The array to send. Without a token it has only the name."""

@@ -23,9 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.certificate_names import CertificateSubject, ProvenIdentities, shown_in
-from allsource.cluster.sockets.pem import for_openssl
-from allsource.cluster.sockets.tls import trusting, why_no_tls
-from allsource.cluster.transport.tls_probe import greet
+from allsource.cluster.sockets.tls import for_openssl, trusting, why_no_tls
 from allsource.config.text_file import NotText
 from allsource.storage.model.errors import AllsourceError
 
@@ -236,3 +234,25 @@ def _trouble(error: OSError | ValueError) -> str:
     if isinstance(error, OSError):
         return f"{error.filename or 'a certificate'} cannot be read: {error.strerror or error}"
     return str(error)
+
+
+def greet(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
+    """Run a handshake between two contexts, without checking host names. Returns the server side, which
+    then has the client's certificate.
+
+    Raises `ssl.SSLError`; an `SSLCertVerificationError` says why one side rejected the other.
+    """
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    accepting = server.wrap_bio(to_server, to_client, server_side=True)
+    talking = [client.wrap_bio(to_client, to_server), accepting]
+    while talking:
+        talking = [one for one in talking if not _step_handshake(one)]
+    return accepting
+
+
+def _step_handshake(side: ssl.SSLObject) -> bool:
+    try:
+        side.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    return True

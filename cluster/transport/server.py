@@ -21,22 +21,25 @@ import errno
 import os
 import socket
 import time
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Hashable, Sequence
+from typing import NamedTuple, Protocol
 
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
-from allsource.cluster.budgets.unauthenticated import UNAUTHENTICATED_MAX
+from allsource.cluster.budgets.unauthenticated import (
+    UNAUTHENTICATED_MAX,
+    UnauthenticatedConnections,
+    origin_of,
+)
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.handshake_frames import encode_refused
 from allsource.cluster.protocol.kinds import DATA, PEER, Channel
 from allsource.cluster.protocol.node_session import ServerSession
-from allsource.cluster.transport.accept_policy import AcceptPolicy
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.cluster.transport.listener import Encryption, Listener
+from allsource.cluster.transport.listener import Encryption, Listener, PendingHandshake
 from allsource.cluster.transport.server_connection import Handler, ServerConnection
 from allsource.storage.model.errors import AllsourceError
 
@@ -65,6 +68,63 @@ LOOK_S = 0.25
 """The interval between checks for stalled clients, while any bytes are buffered."""
 SLICE_US = 10_000
 """The approximate time per loop iteration for decoding and dispatching requests (`time_slices`)."""
+
+
+class Unauthenticated(Hashable, Protocol):
+    """A connection that has not authenticated yet."""
+
+    def drop(self, error: ProtocolError) -> None:
+        """Abort the connection."""
+        ...
+
+
+class AcceptPolicy:
+    """The `listener.Acceptor` of the native port. It is never full, and evicts connections instead."""
+
+    is_full = False
+
+    def __init__(self, unauthenticated_max: int, on_error: Callable[[str, str], None]) -> None:
+        """`on_error` is called with the reason for a failed connection and its source."""
+        self.on_slot: Callable[[], None] = lambda: None
+        self._unauthenticated: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
+            unauthenticated_max
+        )
+        self._on_error = on_error
+
+    def track_connection(self, connection: Unauthenticated, origin: str) -> None:
+        """Track a new connection, and evict an old one if there are too many."""
+        evicted = self._unauthenticated.add(connection, origin)
+        if evicted is not None:
+            evicted.drop(
+                ProtocolError("too_many_connections", "too many unauthenticated connections; connect again")
+            )
+
+    def known(self, connection: Unauthenticated) -> None:
+        """The connection has authenticated or ended."""
+        self._unauthenticated.remove(connection)
+
+    # -- called by the listener
+
+    def take_slot(self) -> bool:
+        """Always succeeds."""
+        return True
+
+    def release_slot(self) -> None:
+        """Nothing to release: this policy does not count slots."""
+
+    def tls_started(self, pending: PendingHandshake) -> None:
+        """A TLS handshake begins. It counts as an unauthenticated connection."""
+        self.track_connection(pending, origin_of(pending.peername))
+
+    def tls_ended(self, pending: PendingHandshake, refusal: str) -> None:
+        """The TLS handshake has ended."""
+        self.known(pending)
+        if refusal:
+            self._on_error(refusal, origin_of(pending.peername))
+
+    def cannot_accept(self, error: OSError) -> None:
+        """The system's `accept` call failed."""
+        self._on_error(f"a connection could not be accepted: {error.strerror or error}", "")
 
 
 class _PeerChannel(NamedTuple):

@@ -18,7 +18,7 @@ import yaml
 
 from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.cli.web import trust_of
-from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
+from allsource.cluster.protocol.user_proof import SECRET_BYTES, AccessToken
 from integration.harness import CLIENT_SECRET, PATIENCE_S, SECRET, Answer, enable_tls, wait_for
 
 T = TypeVar("T")

@@ -21,8 +21,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
 
-from allsource.cluster.protocol.access_token import read_access_token, without_tokens
-from allsource.cluster.protocol.user_proof import TOKENS_MAX
+from allsource.cluster.protocol.user_proof import TOKENS_MAX, read_access_token, without_tokens
 from allsource.config.document import (
     FAULTS_MAX,
     ConfigFault,

@@ -1,6 +1,6 @@
 """The admission pipeline that both ports use between a client and the service.
 
-1. The port authenticates the caller (`cluster.protocol.access_token`, `node.http.callers`).
+1. The port authenticates the caller (`cluster.protocol.user_proof`, `node.http.callers`).
 2. The request waits for a slot in its user's window (`cluster.budgets.fair_share`). A native request waits
    in its connection (`cluster.budgets.request_inbox`), and an HTTP request in its task (`UserAdmission`).
 3. `Admission.submit` authorizes it, applies the user's rate limits and submits it. It redacts the response,

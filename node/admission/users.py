@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from allsource.cluster.protocol.access_token import digest_of
-from allsource.cluster.protocol.user_proof import CERTIFICATE
+from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of
 from allsource.config.values import KIB, TIB, Count, Kind, Size
 from allsource.node.admission.grants import Grant, Rights, Role
 

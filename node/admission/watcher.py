@@ -17,7 +17,7 @@ from allsource.config.document import ConfigFault
 from allsource.node.admission.file import read_users
 from allsource.node.admission.users import User, Users, changes
 from allsource.node.observe.audit import Audit
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 
 POLL_S = 1.0
 """How often the node checks the file for changes."""

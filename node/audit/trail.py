@@ -44,7 +44,7 @@ from allsource.cluster.protocol.requests import AppendPart, AppendRequest, Appen
 from allsource.node.observe.audit import DONE, KINDS
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitSystem, call
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, NoOwner, OutcomeUnknown, Unavailable
 from allsource.storage.model.events import NewEvent

@@ -24,8 +24,7 @@ from typing import NamedTuple, NoReturn, TypeVar
 from aiohttp import web
 
 from allsource.cluster.budgets.unauthenticated import origin_of
-from allsource.cluster.protocol.access_token import digest_of, read_access_token
-from allsource.cluster.protocol.user_proof import CERTIFICATE
+from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of, read_access_token
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied

@@ -26,7 +26,7 @@ from allsource.cluster.protocol.log_formats import FORMAT_HEADER
 from allsource.cluster.sockets.http import connector, first_result, why_no_response
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import Corrupt
 

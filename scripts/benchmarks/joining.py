@@ -24,7 +24,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.control.scratch import Scratch
-from allsource.cli.members.screen import POLL_INTERVAL_S
+from allsource.cli.members.command import POLL_INTERVAL_S
 from allsource.cli.numbers import percentile, show_ms
 from allsource.cli.output import echo_table, note
 from allsource.client import Client

@@ -23,7 +23,7 @@ from allsource.cli.control.scratch import Scratch
 from allsource.cli.loop import run_loop
 from allsource.cli.web import trust_of
 from allsource.client import Client
-from allsource.cluster.protocol.access_token import AccessToken
+from allsource.cluster.protocol.user_proof import AccessToken
 
 ROOT = Path(__file__).resolve().parents[2]
 ONE_NODE = ROOT / "config" / "one-node.yaml"

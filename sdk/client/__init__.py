@@ -3,18 +3,16 @@
 client                 `Client`, the asynchronous API
 blocking               `BlockingClient`, the same API without `await`
 consuming/             consumer groups
-errors, pages          the client's own errors, and the results of reads
-arguments              validates a call's arguments and builds its request (pure)
+errors                 the client's own errors
+arguments              validates a call's arguments and builds its request, or a TLS context
 calls                  decides what one attempt's error means for the whole call (pure)
 dispatch               sends and retries calls until their deadline
 inflight               bounds the calls in flight
-paging, unpacking      reads of several pages, and bounded decompression of a page
-limits                 the size limits that a node announces
+paging, unpacking      reads of several pages, and their results, decompressed within bounds
 feed                   the long polls behind subscriptions
-connection, dialler    one connection, and reconnecting; tls builds the TLS context
+connection, dialler    one connection, and reconnecting
 opening                the first connection, and the check that all nodes are of one cluster
-cluster_map, routes, monitor
-                       which node leads each partition, and how the client finds out
+cluster_map, monitor   which node leads each partition, and how the client finds out
 
 This package is installed in other people's services, so it imports only the protocol and the event types:
 no server code, storage backend or consensus.
@@ -25,16 +23,21 @@ again with the same event ids until its deadline, and only then raises `OutcomeU
 or timer of its own; in return, deadlines are accurate to 20 ms.
 """
 
+from allsource.client.arguments import tls_context
 from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
-from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.group import ConsumerGroup, GroupPartition, GroupState, ParkedEvent
 from allsource.client.consuming.options import Backoff, Context
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
-from allsource.client.errors import ClientClosed, ConnectionRefused, UnreadableAnswer
-from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
-from allsource.client.tls import tls_context
+from allsource.client.errors import (
+    ClientClosed,
+    ConnectionRefused,
+    HandlerFailed,
+    PartitionLost,
+    UnreadableAnswer,
+)
+from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import MarkState
 from allsource.storage.model.answers import (
     AppendedStream,

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterable
+from contextlib import nullcontext
+from pathlib import Path
 
 from allsource.client.cluster_map import Address, read_address
 from allsource.cluster.protocol.requests import (
@@ -20,7 +22,9 @@ from allsource.cluster.protocol.requests import (
     ReadStream,
     ReadTag,
 )
+from allsource.cluster.sockets.tls import for_openssl, trusting
 from allsource.config import compat
+from allsource.config.text_file import NotText
 from allsource.storage.model.answers import parse_token
 from allsource.storage.model.arguments import (
     describe_value,
@@ -152,3 +156,32 @@ def route_of(read: ReadRequest | DescribeCluster, partitions: int) -> tuple[int,
     if read.token:
         parse_token(read.token, partition)
     return partition, read.local
+
+
+# -- TLS
+
+
+def tls_context(ca: str | Path, cert: str | Path = "", key: str | Path = "") -> ssl.SSLContext:
+    """Build the `tls` argument of `Client` from PEM files. `ca` is the CA of the nodes' certificates
+    (`tls.peer_ca` in the config file). `cert` and `key` are the optional client certificate.
+
+    Raises `InvalidRequest`.
+    """
+    try:
+        context = trusting(Path(ca))
+        if cert:
+            with (
+                for_openssl(Path(cert)) as chain,
+                for_openssl(Path(key)) if key else nullcontext() as private,
+            ):
+                context.load_cert_chain(chain, private)
+    except NotText as error:
+        raise InvalidRequest(
+            f"no certificates can be read from {error.filename}: it {error.strerror}"
+        ) from None
+    except OSError as error:  # includes ssl's errors, which do not name the file
+        names = ", ".join(str(one) for one in (ca, cert, key) if one)
+        raise InvalidRequest(
+            f"no certificates can be read from {names}: {error.strerror or error}"
+        ) from None
+    return context

@@ -45,9 +45,10 @@ from allsource.client.opening import (
     shut_out,
     two_clusters,
 )
-from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
+from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.handshake import DiallerConfig
+from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
@@ -815,6 +816,15 @@ class Client:
             raise ClientClosed("this client is not open: use `async with`, or `await client.open()`")
         self._dispatcher.check_usable()
         return self._dispatcher
+
+
+async def limits_of(client: Client) -> WireLimits:
+    """The limits that a connected node announced in its handshake."""
+    while True:
+        for connection in client._open_dispatcher().routes.open.values():
+            if connection.welcome is not None:
+                return connection.welcome.limits
+        await client.cluster()  # waits for a connection, or raises `Unavailable`
 
 
 compat.install(__name__)

@@ -12,12 +12,11 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 
 from allsource.client.calls import ANSWER_OF, Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
-from allsource.client.cluster_map import Address, ClusterMap, members_in
+from allsource.client.cluster_map import Address, ClusterMap, Routes, members_in
 from allsource.client.connection import AlreadyConnected, NodeConnection
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.client.inflight import InflightLimit
 from allsource.client.monitor import ClusterMonitor
-from allsource.client.routes import Routes
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result

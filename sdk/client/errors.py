@@ -1,4 +1,4 @@
-"""The errors that only a client raises. `storage.model.errors` has the rest of the hierarchy.
+"""The errors that only a client or its consumers raise. `storage.model.errors` has the others.
 
 A call has three possible outcomes. It returns; it raises a `Rejected`, which means that it had no effect;
 or it raises `OutcomeUnknown`, which means that an append may have committed and can safely be repeated with
@@ -7,7 +7,7 @@ the same event ids. Reads never raise `OutcomeUnknown`.
 
 from __future__ import annotations
 
-from allsource.storage.model.errors import Rejected, Unavailable
+from allsource.storage.model.errors import AllsourceError, Rejected, Unavailable
 
 
 class ConnectionRefused(Rejected):
@@ -29,3 +29,22 @@ class UnreadableAnswer(Unavailable):
     """A node's response to a read did not contain valid events. The connection was closed."""
 
     code = "unreadable_answer"
+
+
+class HandlerFailed(AllsourceError):
+    """A handler used up its attempts, and the group does not park events (`poison="stop"`). Also raised if
+    the database of a `table` kept failing during a claim, or if the table is ahead of the store.
+
+    `details` identify the event, and the handler's error is the cause. The event is handled again at the
+    next run, unless `allsource groups skip` skips it.
+    """
+
+    code = "handler_failed"
+    stored_message = ""
+    """The message without the event's data, if it has any (`attempts.without_data`)."""
+
+
+class PartitionLost(AllsourceError):
+    """Another member of the group has claimed the partition, and will handle its events in progress."""
+
+    code = "partition_lost"

@@ -12,8 +12,8 @@ from functools import partial
 from typing import Protocol
 
 from allsource.client.calls import Call
+from allsource.client.cluster_map import Routes
 from allsource.client.connection import NodeConnection
-from allsource.client.routes import Routes
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 
 SILENT_S = 0.25

@@ -18,8 +18,14 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
-from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
-from allsource.client.unpacking import checked, stream_events, wanted_of
+from allsource.client.unpacking import (
+    PartitionEvents,
+    StreamEvents,
+    TagEvents,
+    checked,
+    stream_events,
+    wanted_of,
+)
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import ListStreams, ReadRequest, ReadStats, StatsPage, StreamsPage
 from allsource.cluster.protocol.subscriptions import deleted_at

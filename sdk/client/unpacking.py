@@ -1,4 +1,4 @@
-"""Unpacks the pages that nodes send, after checking the sizes that their chunks declare.
+"""The results of reads, and how they are unpacked from the pages that nodes send.
 
 A response is untrusted input. A page is rejected if its slices are inconsistent, or if its chunks declare
 more than a chunk or a page may hold, which bounds the memory that it can take. Invalid bytes fail the read
@@ -8,10 +8,10 @@ and close the connection.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
-from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
     ChunkSlice,
@@ -33,6 +33,52 @@ from allsource.storage.model.printable import pluralize
 PAGE_RAW_MAX = 64 << 20
 """The maximum unpacked size of a page. It equals the client's frame limit, and nodes apply the same
 bound."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamEvents:
+    """A page of a stream, in reading order. `next_from` is 0 if there is no next page. `deleted` counts
+    the deleted events that the page passed over."""
+
+    info: StreamInfo
+    events: list[Event]
+    next_from: int
+    deleted: int = 0
+
+    @property
+    def first_version(self) -> int:
+        """The version at which the stream began when it was read."""
+        return self.info.first_version
+
+    @property
+    def current_version(self) -> int:
+        """The stream's version when it was read."""
+        return self.info.current_version
+
+
+@dataclass(frozen=True, slots=True)
+class TagEvents:
+    """A page of a tag, in reading order. `last_number` is the tag's newest number at the time of the read,
+    for `expected_tag`. `next_from` is 0 if there is no next page. `deleted` is as in `StreamEvents`."""
+
+    tag: str
+    partition: int
+    events: list[Event]
+    last_number: int
+    next_from: int
+    deleted: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionEvents:
+    """A page of a partition, by position. At the end, `next_from` is `last_position` + 1. Reading backward,
+    it is 0 at the beginning. `deleted` is as in `StreamEvents`."""
+
+    partition: int
+    events: list[Event]
+    last_position: int
+    next_from: int
+    deleted: int = 0
 
 
 def stream_events(page: StreamPage, call: Call) -> StreamEvents:

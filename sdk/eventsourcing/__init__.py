@@ -11,12 +11,9 @@ subscription  subscriptions to an application's sequence
 context       the recorders' operations, which run in the repository's event loop
 sequences     maps a context's events to streams, versions and tag numbers
 notification_ids  maps tag numbers to ids that a restore never reuses
-removed       reports deleted and erased events to the readers of a sequence
 mapping       converts between the library's stored events and ours
-retrying      retries appends whose outcome is unknown
-errors        translates our errors to the library's
 sharing       one open repository, and its thread, for all recorders of a process
-library       the differences between the library's versions
+library       the library's errors, and the differences between its versions
 
 The library is an optional dependency, so no other package imports this one.
 
@@ -33,8 +30,8 @@ from allsource.eventsourcing.async_recorders import (
     AsyncAllsourceProcessRecorder,
     AsyncAllsourceTrackingRecorder,
 )
-from allsource.eventsourcing.errors import StaleAggregateError
 from allsource.eventsourcing.factory import AllsourceFactory
+from allsource.eventsourcing.library import StaleAggregateError
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,
     AllsourceApplicationRecorder,

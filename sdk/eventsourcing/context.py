@@ -14,9 +14,7 @@ from eventsourcing.persistence import Notification, StoredEvent, Tracking
 
 from allsource.eventsourcing.library import tracked
 from allsource.eventsourcing.mapping import notification, stored_event
-from allsource.eventsourcing.removed import deliverable
-from allsource.eventsourcing.retrying import append_idempotently
-from allsource.eventsourcing.sequences import Range, Sequences
+from allsource.eventsourcing.sequences import Range, Sequences, append_idempotently, deliverable
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.answers import Removals
 from allsource.storage.model.entry import Mark

@@ -17,8 +17,7 @@ from eventsourcing.utils import Environment, resolve_topic
 
 from allsource.eventsourcing.async_recorders import AsyncAllsourceRecorder
 from allsource.eventsourcing.context import EVENTS, SNAPSHOTS
-from allsource.eventsourcing.errors import StaleAggregateError
-from allsource.eventsourcing.library import InfrastructureFactoryError
+from allsource.eventsourcing.library import InfrastructureFactoryError, StaleAggregateError
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,
     AllsourceApplicationRecorder,

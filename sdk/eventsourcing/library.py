@@ -1,4 +1,4 @@
-"""The differences between the versions of the `eventsourcing` library.
+"""The errors of the `eventsourcing` library, and the differences between its versions.
 
 Version 9 has UUIDs or strings as originator ids, and calls a source `application_name`. From version 10 on,
 ids are strings, a source is a `context_name`, and an event has its own UUID and metadata. This module
@@ -11,6 +11,17 @@ from dataclasses import fields
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
+
+from allsource.storage.model.errors import (
+    AllsourceError,
+    EventIdConflict,
+    EventsDeleted,
+    InvalidRequest,
+    MarkRefused,
+    StreamDeleted,
+    WrongExpectedTag,
+    WrongExpectedVersion,
+)
 
 try:
     from eventsourcing.persistence import StoredEvent, Tracking
@@ -46,6 +57,8 @@ else:  # version 10 has most of them in a module of their own
 
 _SOURCE, _POSITION = (field.name for field in fields(Tracking))
 
+_CONFLICTS = (EventIdConflict, MarkRefused, WrongExpectedTag, WrongExpectedVersion)
+
 
 def tracked(tracking: Any) -> tuple[str, int]:
     """The name of the source, and the position in its sequence."""
@@ -59,5 +72,21 @@ __all__ = (
     "IntegrityError",
     "OperationalError",
     "ProgrammingError",
+    "StaleAggregateError",
     "tracked",
+    "translated",
 )
+
+
+class StaleAggregateError(ProgrammingError):
+    """The library has cached an aggregate, and events of that aggregate were removed afterwards."""
+
+
+def translated(error: AllsourceError) -> Exception:
+    """The library's error for ours: `IntegrityError` for a conflict, `ProgrammingError` for a request that
+    can never succeed, and `OperationalError` for a temporary failure."""
+    if isinstance(error, _CONFLICTS):
+        return IntegrityError(error.message)
+    if isinstance(error, InvalidRequest | EventsDeleted | StreamDeleted):
+        return ProgrammingError(error.message)
+    return OperationalError(error.message)

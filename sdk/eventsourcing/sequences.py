@@ -17,9 +17,10 @@ events raises `EventsDeleted`.
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -30,7 +31,6 @@ from eventsourcing.persistence import StoredEvent
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import behind, new_event, versions_of
 from allsource.eventsourcing.notification_ids import NotificationIds
-from allsource.eventsourcing.retrying import append_idempotently
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.answers import AppendResult, Removals, StreamAppend, removals_of
 from allsource.storage.model.entry import Mark
@@ -38,7 +38,9 @@ from allsource.storage.model.errors import (
     AllsourceError,
     EventsDeleted,
     NotFound,
+    OutcomeUnknown,
     StreamDeleted,
+    Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event, NewEvent
@@ -55,6 +57,10 @@ _PAGE = 100
 """The size of the first page of a backward read without a limit."""
 
 _log = logging.getLogger("allsource.eventsourcing")
+
+
+PAUSES_S = (0.1, 0.2, 0.4, 0.8)
+"""The delay before each retry. Each attempt may also take the repository's full timeout."""
 
 
 class Head(NamedTuple):
@@ -344,3 +350,46 @@ async def _read(
         return await events.read_stream(stream, from_version=from_version, limit=limit, backward=backward)
     except (NotFound, StreamDeleted):
         return None
+
+
+def deliverable(tag: str, first: int, last: int, found: Sequence[Event], deleted: int) -> list[Event]:
+    """The events of the numbers `first` to `last` that are not erased. Logs what the reader misses.
+
+    The library has no notification for a removed event, and an error would stop a follower for good.
+    """
+    kept = [event for event in found if not event.erased]
+    if deleted or len(kept) < len(found):
+        _log.warning(
+            "a reader of %s skips %d deleted and %d erased events among the notifications %d to %d",
+            tag,
+            deleted,
+            len(found) - len(kept),
+            first,
+            last,
+        )
+    return kept
+
+
+async def append_idempotently(append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:
+    """Make an idempotent append and return its result.
+
+    Raises `OutcomeUnknown` if the outcome stays unknown, and `IntegrityError` if an append from before this
+    call had the same events or moved the same marks.
+    """
+    doubt: OutcomeUnknown | None = None
+    for pause_s in (*PAUSES_S, None):
+        try:
+            answer = await append()
+        except OutcomeUnknown as error:
+            doubt = error
+        except Unavailable:
+            if doubt is None:
+                raise
+        else:
+            if answer.duplicate and doubt is None:
+                raise IntegrityError("these events, or this position, were recorded before")
+            return answer
+        if pause_s is not None:
+            await asyncio.sleep(pause_s)
+    assert doubt is not None
+    raise doubt

@@ -26,8 +26,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from allsource.eventsourcing.errors import translated
-from allsource.eventsourcing.library import OperationalError
+from allsource.eventsourcing.library import OperationalError, translated
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import current_owner, in_thread, start_thread
 from allsource.storage.model.errors import AllsourceError

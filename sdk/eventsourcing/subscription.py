@@ -12,8 +12,7 @@ from eventsourcing.persistence import ApplicationRecorder, Notification, Subscri
 
 from allsource.eventsourcing.mapping import notification
 from allsource.eventsourcing.notification_ids import NotificationIds
-from allsource.eventsourcing.removed import deliverable
-from allsource.eventsourcing.sequences import Sequences
+from allsource.eventsourcing.sequences import Sequences, deliverable
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.errors import Unavailable

@@ -13,7 +13,6 @@ reads return lists. Consumer groups need a `Client`.
 
 cluster   `ClusterRepository`, an `EventStreamRepository` over a cluster
 blocking  `BlockingRepository`, the synchronous form of any repository
-address   parses `allsource://` addresses without revealing the secret (pure)
 
 `allsource.storage` and `allsource.client` must not import each other, so they meet in this package.
 `allsource.storage.repository` loads it by name for an `allsource:` address.

@@ -1,30 +1,47 @@
-"""`ClusterRepository`: an `EventStreamRepository` over the nodes of a cluster."""
+"""`ClusterRepository`: an `EventStreamRepository` over the nodes of a cluster.
+
+Its address is `allsource://host:port,host:port?secret=...`. A typo, such as a missing `?` or an unescaped
+`#`, can put the secret anywhere in the address. So no error here quotes a part that could contain it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import ssl
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
+from urllib.parse import unquote
 
 from allsource.client import paging, unpacking
+from allsource.client.arguments import tls_context
 from allsource.client.calls import Call
 from allsource.client.client import Client
-from allsource.client.tls import tls_context
+from allsource.client.cluster_map import read_address
 from allsource.cluster.protocol.requests import ReadRequest
-from allsource.repository.address import read_cluster_address
+from allsource.config.placeholders import variable_in
+from allsource.config.text_file import trimmed
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, ScavengeResult, StreamInfo
 from allsource.storage.model.append import (
     AppendRequest,
     partition_of_append,
 )
-from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event
@@ -33,6 +50,12 @@ from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import EntityId
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
 from allsource.storage.subscriptions.subscription import Feed
+
+SCHEME = "allsource"
+SECRET_VARIABLE = "ALLSOURCE_SECRET"
+"""The environment variable that supplies the secret if the address has none."""
+_ADDRESS_OPTIONS = ("secret", "cluster_id", "name", "timeout_s", "ca", "cert", "key", "founding_id")
+_FORM = f"write {SCHEME}://host:port,host:port?secret=..."
 
 
 class _Options(NamedTuple):
@@ -276,3 +299,112 @@ def open_cluster(address: str) -> ClusterRepository:
         timeout_s=found.timeout_s,
         tls=tls_context(found.ca, found.cert, found.key) if found.ca else None,
     )
+
+
+# -- the address
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterAddress:
+    """The arguments of a `ClusterRepository`."""
+
+    hosts: tuple[str, ...]
+    """Each as `host:port`."""
+    secret: str = field(repr=False)
+    cluster_id: str
+    name: str
+    timeout_s: float
+    ca: str = ""
+    """The file of the nodes' CA. Without it, the connection is not encrypted."""
+    cert: str = ""
+    """The file of the optional client certificate. `key` is the file of its private key."""
+    key: str = ""
+    founding_id: str = ""
+
+
+def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAddress:
+    """Parse an address. Hosts and values are percent-decoded, and `+` stays a plus. Raises
+    `InvalidRequest`."""
+    scheme, separator, rest = trimmed(text).partition("://")
+    if scheme.lower() != SCHEME or not separator:
+        raise InvalidRequest(f"invalid cluster address: {_FORM}")
+    if "#" in rest:
+        raise InvalidRequest(f"the address has a #: {_FORM}; in a value it is written %23")
+    place, _, query = rest.partition("?")
+    hosts = tuple(_hosts(place))
+    options = dict(_options(query))
+    if not options.get("ca") and (options.get("cert") or options.get("key")):
+        raise InvalidRequest(
+            "the address has a client certificate but no CA, so the connection would not use TLS; "
+            "add ca=FILE with the CA of the nodes' certificates"
+        )
+    if options.get("key") and not options.get("cert"):
+        raise InvalidRequest("the address has a key and no cert=FILE, the certificate that it belongs to")
+    secret = options.get("secret") or trimmed(environment.get(SECRET_VARIABLE, ""))
+    if not secret and not options.get("cert"):  # a certificate can authenticate a user
+        raise InvalidRequest(
+            f"the address has no secret: {_FORM}, or set the environment variable {SECRET_VARIABLE}. It is "
+            "the client secret in the cluster's configuration file"
+        )
+    return ClusterAddress(
+        hosts,
+        secret,
+        options.get("cluster_id", ""),
+        options.get("name", ""),
+        _seconds(options.get("timeout_s", "5")),
+        options.get("ca", ""),
+        options.get("cert", ""),
+        options.get("key", ""),
+        options.get("founding_id", ""),
+    )
+
+
+def _hosts(text: str) -> Iterator[str]:
+    text = text.removesuffix("/")
+    if "@" in text:
+        raise InvalidRequest(f"the address has an @: {_FORM}; the secret is an option after the ?")
+    if "=" in text or "&" in text:
+        raise InvalidRequest(f"the address has options without a ? before them: {_FORM}")
+    if "/" in text:
+        raise InvalidRequest(f"the address has a path, and a cluster has none: {_FORM}")
+    if not text:
+        raise InvalidRequest(f"the address names no node: {_FORM}")
+    for host in text.split(","):
+        decoded = _decoded(trimmed(host))
+        read_address(decoded)
+        yield decoded
+
+
+def _options(query: str) -> Iterator[tuple[str, str]]:
+    seen = set()
+    for option in query.split("&") if query else ():
+        name, separator, value = option.partition("=")
+        if not separator:
+            raise InvalidRequest("an option of the address is name=value; in a value, & is written %26")
+        if name not in _ADDRESS_OPTIONS:
+            raise InvalidRequest(
+                f"the address has an unknown option; the options are {', '.join(_ADDRESS_OPTIONS)}"
+            )
+        if name in seen:
+            raise InvalidRequest(f"the address has the option {name} twice")
+        if variable_in(value, is_secret=True):
+            raise InvalidRequest(
+                f"the option {name} of the address has a variable that was not expanded; expand it first, "
+                f"or leave the secret to {SECRET_VARIABLE}. To keep the text as it is, write $ as %24"
+            )
+        seen.add(name)
+        yield name, _decoded(value)
+
+
+def _decoded(text: str) -> str:
+    try:
+        return unquote(text, errors="strict")
+    except UnicodeDecodeError:
+        raise InvalidRequest("a part of the address is not UTF-8 when its %xx are decoded") from None
+
+
+def _seconds(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        raise InvalidRequest(f"timeout_s is a number of seconds, not {describe_value(text)}") from None

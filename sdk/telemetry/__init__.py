@@ -9,15 +9,11 @@
         with handling(event):  # a span in that trace
             ...
 
-spans   creates the spans
-events  stores an event's trace in its metadata, as `traceparent`
-
 No other package imports this one. Calls are wrapped on the instrumented object, so other clients pay
 nothing. An event gets its trace when it is created, not when it is appended: a retry runs in another span,
 and must still have the same content.
 """
 
-from allsource.telemetry.events import trace_context
-from allsource.telemetry.spans import handling, instrument
+from allsource.telemetry.spans import handling, instrument, trace_context
 
 __all__ = ["handling", "instrument", "trace_context"]

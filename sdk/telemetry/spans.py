@@ -1,4 +1,9 @@
-"""Spans for appends, deletions, reads and handlers, named by OpenTelemetry's messaging conventions."""
+"""Spans for appends, deletions, reads and handlers, named by OpenTelemetry's messaging conventions.
+
+An event's trace is stored in its metadata, as `traceparent` and `tracestate` (W3C Trace Context).
+
+Baggage is left out, because it is not meant to be stored permanently.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +13,21 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 from opentelemetry import trace
 from opentelemetry.trace import Link, Span, SpanKind, Tracer, TracerProvider
 
 from allsource.storage.model.answers import AppendResult, ScavengeResult
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.events import Event
-from allsource.telemetry.events import context_of
+
+try:
+    from opentelemetry.context import Context
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+except ImportError as error:
+    raise ImportError("traces need OpenTelemetry: pip install opentelemetry-api") from error
+
+_propagator = TraceContextTextMapPropagator()
 
 E = TypeVar("E")
 
@@ -34,6 +47,34 @@ READS_BY_OTHERS = ("load_stream", "get_or_create_stream")
 """A repository implements these with the calls above and gets their spans. A blocking one needs them
 wrapped."""
 _SYSTEM = {"messaging.system": "allsource"}
+
+
+class _Traced(msgspec.Struct, omit_defaults=True):
+    """The metadata fields that are read."""
+
+    traceparent: str = ""
+    tracestate: str = ""
+
+
+_traced_in = msgspec.json.Decoder(_Traced).decode
+
+
+def trace_context() -> dict[str, str]:
+    """The current trace as metadata for a new event; empty if there is none."""
+    carrier: dict[str, str] = {}
+    _propagator.inject(carrier)
+    return carrier
+
+
+def context_of(event: Event) -> Context | None:
+    """The trace context in which the event was created; None if its metadata has none."""
+    if b"traceparent" not in event.metadata:
+        return None
+    try:
+        found = _traced_in(event.metadata)
+    except ValueError:  # metadata may be any bytes
+        return None
+    return _propagator.extract(msgspec.to_builtins(found), Context())
 
 
 def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E:

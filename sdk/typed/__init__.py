@@ -5,7 +5,6 @@ codecs     encodes pydantic, msgspec, attrs and dataclass values (pure)
 store      `Typed`, which appends and reads values, and `TypedSubscription`
 snapshots  `Snapshots`, which stores the state that a stream's events fold to
 bases      one interface to a client and a repository
-errors     `UnreadableEvent` and `ErasedEvent`
 
 This package loads nothing that a client does not: no storage backend, and pydantic only for pydantic
 classes.
@@ -17,8 +16,7 @@ type must be imported by then.
 """
 
 from allsource.typed.codecs import Codec
-from allsource.typed.errors import ErasedEvent, UnreadableEvent
-from allsource.typed.registry import EventTypes, Recorded
+from allsource.typed.registry import ErasedEvent, EventTypes, Recorded, UnreadableEvent
 from allsource.typed.snapshots import Loaded, Snapshots
 from allsource.typed.store import Typed, TypedBatch, TypedSubscription
 

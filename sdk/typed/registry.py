@@ -21,12 +21,11 @@ from uuid import UUID
 import msgspec
 
 from allsource.storage.model.arguments import describe_value, is_async, whole_number
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, Rejected
 from allsource.storage.model.events import JSON, Event, NewEvent, check_event_type
 from allsource.storage.model.json_text import json_of
 from allsource.storage.model.notices import Notice
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
-from allsource.typed.errors import ErasedEvent, UnreadableEvent
 
 SCHEMA_VERSION = "schema_version"
 """The key in an event's metadata."""
@@ -38,6 +37,32 @@ V = TypeVar("V")
 C = TypeVar("C")
 F = TypeVar("F", bound=Upcaster)
 X = TypeVar("X")
+
+
+class UnreadableEvent(Rejected):
+    """This program cannot decode an event: its type is unknown, its version is newer, or its data does not
+    fit the class. `event` is the stored event."""
+
+    code = "unreadable_event"
+
+    def __init__(self, event: Event | NewEvent, why: str) -> None:
+        super().__init__(f"{_name(event)}: {why}", type=event.type)
+        self.event = event
+
+
+class ErasedEvent(UnreadableEvent):
+    """The event's data was erased, and no function is registered with `EventTypes.erased`."""
+
+    code = "erased_event"
+
+    def __init__(self, event: Event) -> None:
+        super().__init__(event, "its data was erased; register a value for such events with @types.erased")
+
+
+def _name(event: Event | NewEvent) -> str:
+    if isinstance(event, Event):
+        return f"event {event.version} of stream {event.stream!r} ({event.type})"
+    return f"event {event.type}"
 
 
 class Schema(NamedTuple):

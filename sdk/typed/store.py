@@ -16,8 +16,7 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.notices import Notice
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
-from allsource.typed.errors import UnreadableEvent
-from allsource.typed.registry import EventTypes, Recorded
+from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
 
 V = TypeVar("V")
 C = TypeVar("C")

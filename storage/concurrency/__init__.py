@@ -4,9 +4,8 @@ Modules
     threads      OS threads and wake-ups that also work under gevent and after the main thread has returned
     loop_thread  `LoopThread`: the event loop behind every blocking API
     forwarding   derives the methods of a blocking class from the asynchronous ones
-    event_loop   uvloop where it is installed, for nodes and commands
+    event_loop   uvloop where it is installed, and restarts of background tasks
     exiting      pauses the threads just before the interpreter finalizes
-    background   restarts a background task after an unexpected exception
 
 Constraints
     The client imports this package, so it uses only the standard library and `model`. It uses gevent

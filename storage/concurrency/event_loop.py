@@ -1,8 +1,19 @@
-"""The event loop of nodes and commands."""
+"""The event loop of nodes and commands, and the background tasks that must stay alive in it.
+
+asyncio stores a task's exception until somebody awaits the task, and nobody awaits a task that is meant to
+run forever. Without a restart, one unexpected error would end its work silently.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
+
+from allsource.storage.model.backoff import backoff_s
+
+RESTART_S = 1.0
+"""The pause before the first restart. It doubles while the task keeps failing."""
+RESTART_MAX_S = 30.0
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -12,3 +23,21 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     except ImportError:
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()
+
+
+async def keep_running(work: Callable[[], Awaitable[object]], name: str) -> None:
+    """Run `work()` until it returns or is cancelled. After an exception, report it to the loop's exception
+    handler, which logs it, and run `work()` again. `name` says what the work is, for the log."""
+    loop = asyncio.get_running_loop()
+    failures = 0
+    while True:
+        began = loop.time()
+        try:
+            await work()
+            return
+        except Exception as error:
+            failures = 1 if loop.time() - began > RESTART_MAX_S else failures + 1
+            pause_s = backoff_s(failures, RESTART_S, RESTART_MAX_S)
+            message = f"{name} failed unexpectedly, and starts again in {pause_s:g} s"
+            loop.call_exception_handler({"message": message, "exception": error})
+        await asyncio.sleep(pause_s)

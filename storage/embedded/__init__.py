@@ -3,8 +3,7 @@
 Modules
     stream_repository  `EventStreamRepository`, the API that all backends share
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
-    scavenging         when a repository applies retention policies and removes deleted data
-    log_scavenging     how `log_repository` does it
+    scavenging         when and how a repository applies retention policies and removes deleted data
     group_sync         group commit: concurrent writers share one fsync
 
 `storage.repository` opens a repository by URL. The PostgreSQL repository is in `storage.postgres`.

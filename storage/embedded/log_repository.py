@@ -23,8 +23,13 @@ from typing import Self
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.embedded.group_sync import GroupSync
-from allsource.storage.embedded.log_scavenging import Host, LogScavenging
-from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
+from allsource.storage.embedded.scavenging import (
+    DEDUPLICATION_WINDOW_S,
+    Host,
+    LogScavenging,
+    Run,
+    ScavengeResult,
+)
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage

@@ -24,7 +24,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from allsource.storage.concurrency.background import keep_running
+from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, Unavailable

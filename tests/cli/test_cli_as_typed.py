@@ -19,7 +19,7 @@ from allsource.cluster.transport.certificates import BadCertificates, Certificat
 from allsource.config.load import ConfigFault, load_settings
 from allsource.node.admission.file import read_users, users_in
 from allsource.node.admission.users import User
-from allsource.repository.address import read_cluster_address
+from allsource.repository.cluster import read_cluster_address
 from allsource.storage.repository import RocksDBEventStreamRepository, open_repository
 
 CONFIG = """\

@@ -22,11 +22,10 @@ from allsource.cli.bench.command import (
     ratios,
     row,
 )
-from allsource.cli.bench.environment import machine_facts
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.growth import COLUMNS as GROWTH
 from allsource.cli.bench.growth import GrowthResult, sizes
-from allsource.cli.bench.measure import Meter, WorkloadResult, closed_loop, median_round
+from allsource.cli.bench.measure import Meter, WorkloadResult, closed_loop, machine_facts, median_round
 from allsource.cli.bench.workloads import WORKLOADS, Killed
 from allsource.cli.control.processes import cpu_seconds
 from allsource.cli.targets import DEFAULT_CONFIG

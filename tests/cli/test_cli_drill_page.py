@@ -15,8 +15,7 @@ from allsource.cli.drill import command
 from allsource.cli.drill.checks import KINDS, Fault
 from allsource.cli.drill.history import ACKNOWLEDGED, UNKNOWN, Attempt
 from allsource.cli.drill.page.charts import COLUMNS, Window
-from allsource.cli.drill.page.document import DETAILS_MAX, ROUNDS_MAX, render
-from allsource.cli.drill.page.style import TOKENS
+from allsource.cli.drill.page.document import DETAILS_MAX, ROUNDS_MAX, TOKENS, render
 from allsource.cli.drill.report import INTERRUPTED, Report
 from allsource.cli.drill.rounds import KILL, Round
 from allsource.cli.drill.timeline import Injection, Span, Timeline

@@ -13,11 +13,11 @@ import pytest
 
 from allsource.cli.app import run
 from allsource.cli.certs.files import read_certificates
-from allsource.cli.certs.inspection import hosts_in
+from allsource.cli.certs.issue import hosts_in
 from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.scratch import copy_config
 from allsource.cli.users.files import UsersFiles
-from allsource.cluster.protocol.access_token import read_access_token
+from allsource.cluster.protocol.user_proof import read_access_token
 from allsource.config.listening import ALL_ADDRESSES, listen_address
 from allsource.config.load import load_settings
 from allsource.config.values import is_loopback

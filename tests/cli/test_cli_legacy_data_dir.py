@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.app import run
-from allsource.cli.legacy_data_dir import misplaced
+from allsource.cli.preflight import misplaced
 from allsource.config.load import load_settings
 from allsource.storage.files.directory import claim_directory
 

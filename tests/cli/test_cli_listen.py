@@ -14,8 +14,8 @@ from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.control.scratch import copy_config
+from allsource.config.listening import reachable_nodes
 from allsource.config.load import load_settings
-from allsource.config.network_exposure import reachable_nodes
 from allsource.node import daemon
 from tests.support.config_files import file_of
 

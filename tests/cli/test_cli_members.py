@@ -21,7 +21,7 @@ import structlog
 from allsource.cli import status as ask
 from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
-from allsource.cli.members import screen
+from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.progress import TimeEstimate, is_empty, living, progress
 from allsource.cli.members.report import head, missing_replicas, progress_line, sizes_in, status_json
@@ -163,8 +163,8 @@ def describe(
 
 @pytest.fixture
 def toy(monkeypatch: pytest.MonkeyPatch) -> Iterator[ToyCluster]:
-    monkeypatch.setattr(screen, "POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
+    monkeypatch.setattr(members_command, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(members_command, "LINE_EVERY_S", 0.0)
     return ToyCluster()
 
 
@@ -498,8 +498,8 @@ async def test_watching_outlasts_an_outage(
     three: ClusterMap, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The outage of one restarting node, or of all nodes after a power cut."""
-    monkeypatch.setattr(screen, "POLL_INTERVAL_S", 0.0)
-    monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
+    monkeypatch.setattr(members_command, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(members_command, "LINE_EVERY_S", 0.0)
 
     class FlakyApi(ClusterApi):
         looks = 0
@@ -508,7 +508,7 @@ async def test_watching_outlasts_an_outage(
             self.looks += 1
             return [json.dumps(describe(three)).encode()] if self.looks > 4 else []
 
-    await screen.watch(FlakyApi(load_settings(EXAMPLE)), three.version, until_done=True)
+    await members_command.watch(FlakyApi(load_settings(EXAMPLE)), three.version, until_done=True)
     outage, end = capsys.readouterr().err.splitlines()
     assert outage.startswith("no node of the cluster responds; tried 127.0.0.1:8101")
     assert end == "done: all replicas have caught up and leaders are in place"

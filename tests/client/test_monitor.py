@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from allsource.client.calls import Call
-from allsource.client.cluster_map import ClusterMap
+from allsource.client.cluster_map import ClusterMap, Routes
 from allsource.client.monitor import DEAD_S, QUIET_S, SILENT_S, ClusterMonitor
-from allsource.client.routes import Routes
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 from allsource.storage.model.errors import Unavailable
 

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from allsource.client import NewEvent, UnreadableAnswer
 from allsource.client.calls import Call
-from allsource.client.pages import TagEvents
 from allsource.client.unpacking import (
     PAGE_RAW_MAX,
+    TagEvents,
     checked,
     events_of,
     partition_events,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.config.describe import describe
+from allsource.config.fields import describe
 from tests.config.conftest import Faults, Load
 
 EVERYTHING = """\

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from allsource.config.describe import describe
 from allsource.config.durability import guarantee_of, losses_survived
+from allsource.config.fields import describe
 from allsource.config.schema import Settings
 from tests.config.conftest import Load
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.config.describe import describe
+from allsource.config.fields import describe
 from allsource.config.listening import (
+    exposure_of,
     http_listen_address,
     listen_address,
     local_address,
     local_http_address,
     nodes_named,
 )
-from allsource.config.network_exposure import exposure_of
 from tests.support.config_files import file_of
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.config.network_exposure import exposure_of
+from allsource.config.listening import exposure_of
 from allsource.config.rules import ENTRY_HEADROOM_BYTES, EVENT_OVERHEAD_BYTES
 from allsource.node.requests.write.pending import GROUP_APPENDS_MAX, GROUP_BYTES_MAX, size_in_record
 from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX

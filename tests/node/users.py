@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from allsource.cluster.protocol.access_token import AccessToken
+from allsource.cluster.protocol.user_proof import AccessToken
 from allsource.node.admission.grants import Grant, Role
 
 

@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 from allsource.eventsourcing.context import SNAPSHOTS, Context
-from allsource.eventsourcing.errors import translated
-from allsource.eventsourcing.library import IntegrityError, ProgrammingError
+from allsource.eventsourcing.library import IntegrityError, ProgrammingError, translated
 from allsource.eventsourcing.sequences import Range
 from allsource.eventsourcing.subscription import Tail
 from allsource.storage.model.errors import EventsDeleted

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from allsource.eventsourcing import retrying
+from allsource.eventsourcing import sequences
 from allsource.eventsourcing.library import IntegrityError
-from allsource.eventsourcing.retrying import append_idempotently
+from allsource.eventsourcing.sequences import append_idempotently
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, WrongExpectedVersion
 
@@ -20,7 +20,7 @@ UNKNOWN = OutcomeUnknown("who knows")
 
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retrying, "PAUSES_S", (0, 0, 0))
+    monkeypatch.setattr(sequences, "PAUSES_S", (0, 0, 0))
 
 
 def answering(*answers: Any) -> tuple[Callable[[], Awaitable[AppendResult]], list[Any]]:

@@ -8,7 +8,7 @@ import pytest
 
 from allsource.client import ConnectionRefused, Unavailable
 from allsource.repository import ClusterRepository, open_repository
-from allsource.repository.address import ClusterAddress, read_cluster_address
+from allsource.repository.cluster import ClusterAddress, read_cluster_address
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.testing.node import MemoryNode
 

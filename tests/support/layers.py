@@ -13,9 +13,7 @@ PURE = (
     "allsource.config.schema",
     "allsource.config.yaml_loader",
     "allsource.cli.certs.issue",
-    "allsource.cli.certs.inspection",
     "allsource.cli.users.edit",
-    "allsource.cli.users.grant_options",
     "allsource.node.activity.failovers",
     "allsource.node.activity.lag",
     "allsource.node.activity.report",
@@ -36,7 +34,6 @@ PURE = (
     "allsource.storage.reading",
     "allsource.storage.rocksdb.keys",
     "allsource.typed.codecs",
-    "allsource.typed.errors",
     "allsource.typed.registry",
 )
 """Code that can be tested and simulated without a socket, a clock or randomness."""

@@ -12,9 +12,11 @@ from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
 from allsource.cli.drill.history import REJECTED, UNKNOWN
-from allsource.cli.drill.page.markup import tag
 from allsource.cli.drill.timeline import POLL_S, Span, Timeline
 from allsource.cli.numbers import percentile
+from allsource.storage.model.printable import printable_lines
+
+Child = Element | str | None
 
 COLUMNS = 800
 """The horizontal resolution of the bars."""
@@ -23,6 +25,21 @@ _COLOURS = 8
 _ROW, _NODE_ROW, _AXIS, _PLOT = 12, 20, 22, 150
 _MARKERS_MAX = 40
 _LABEL_SHARE_MIN = 0.06
+
+
+def tag(name: str, classes: str = "", /, *children: Child, **attributes: object) -> Element:
+    """An element. `None` children are skipped, and `_` in an attribute's name stands for `-`."""
+    element = Element(name, {"class": classes} if classes else {})
+    for key, value in attributes.items():
+        element.set(key.replace("_", "-"), printable_lines(str(value)))
+    for child in children:
+        if isinstance(child, Element):
+            element.append(child)
+        elif child is not None and len(element):
+            element[-1].tail = (element[-1].tail or "") + printable_lines(child)
+        elif child is not None:
+            element.text = (element.text or "") + printable_lines(child)
+    return element
 
 
 class Window(NamedTuple):

@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-from allsource.cli.bench.environment import machine_facts
 from allsource.cli.bench.events import Events
+from allsource.cli.bench.measure import machine_facts
 from allsource.cli.output import echo, note
 from allsource.config.load import load_settings
 from scripts.benchmarks.peers.jetstream import JetStream

@@ -15,8 +15,8 @@ isolation         runs one handler call alone in the process, to find the event 
 failures          records why a member stopped
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 group             inspects and changes a group from outside
-options, errors, store, retry
-                  settings, errors, the client interface, and retries of cluster calls
+options, store, retry
+                  settings, the client interface, and retries of cluster calls
 
 A group's position is a mark in each partition (`storage.model.groups`). Only the member that claimed the
 partition last can move that mark, so two members that both believe they hold it cannot both advance.

@@ -16,12 +16,12 @@ from contextlib import suppress
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
-from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.parking import CRASHED, ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.table_parking import TableParking
+from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.printable import pluralize

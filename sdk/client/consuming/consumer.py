@@ -16,13 +16,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access, Store
-from allsource.client.errors import ClientClosed
+from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
 from allsource.storage.model.errors import (

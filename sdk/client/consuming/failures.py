@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
 from allsource.client.consuming.store import Store
+from allsource.client.errors import HandlerFailed
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.groups import FAILED, failures_stream, mark_of_group

@@ -23,10 +23,10 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-from allsource.client.consuming.errors import PartitionLost
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Store
-from allsource.client.pages import PartitionEvents
+from allsource.client.errors import PartitionLost
+from allsource.client.unpacking import PartitionEvents
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, MarkRefused, TooLarge, WrongExpectedVersion
 from allsource.storage.model.events import Event, Events, NewEvent

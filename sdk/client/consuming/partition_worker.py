@@ -28,7 +28,6 @@ from typing import Any
 from allsource.client.consuming.attempts import AHEAD as AHEAD
 from allsource.client.consuming.attempts import Attempts
 from allsource.client.consuming.claim import Claim, attempt_at, attempt_ended, claim, crashes_at
-from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
@@ -37,6 +36,7 @@ from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
+from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, HistoryChanged, MarkRefused, Rejected, Unavailable
 from allsource.storage.model.events import Event

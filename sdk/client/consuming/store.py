@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Iterable
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.isolation import PROCESS, Isolation
-from allsource.client.pages import PartitionEvents, StreamEvents
+from allsource.client.unpacking import PartitionEvents, StreamEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation

@@ -29,9 +29,9 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
-from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.options import Backoff, Context, ParkingTable, ReplayContext, Table
 from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest, StorageFault
 from allsource.storage.model.history import Lineage, common_end, founding_of, lineage_of, pairs_of
 

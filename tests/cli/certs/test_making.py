@@ -13,7 +13,7 @@ from cryptography import x509
 
 from allsource.cli import atomic_file as put
 from allsource.cli.certs.files import read_certificates, read_key
-from allsource.cli.certs.inspection import hosts_in, uris_in
+from allsource.cli.certs.issue import hosts_in, uris_in
 from allsource.config.load import load_settings
 from tests.cli.certs.conftest import HEAD, TLS, Cluster
 

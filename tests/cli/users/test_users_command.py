@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.app import run
-from allsource.cluster.protocol.access_token import read_access_token
+from allsource.cluster.protocol.user_proof import read_access_token
 from allsource.node.admission.file import read_users
 from allsource.node.admission.users import User
 from tests.node.users import grant

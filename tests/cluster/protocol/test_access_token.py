@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.cluster.protocol.access_token import AccessToken, read_access_token
 from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import (
@@ -23,7 +22,7 @@ from allsource.cluster.protocol.handshake import (
 )
 from allsource.cluster.protocol.handshake_frames import NONCE_BYTES, ProofBody, Transcript
 from allsource.cluster.protocol.payload import unpack
-from allsource.cluster.protocol.user_proof import CERTIFICATE, TOKENS_MAX
+from allsource.cluster.protocol.user_proof import CERTIFICATE, TOKENS_MAX, AccessToken, read_access_token
 from tests.cluster.protocol.wire_samples import CLIENT_SECRET, NONCE_1, NONCE_2, SECRET, acceptor
 from tests.support.handshakes import frames, refused
 

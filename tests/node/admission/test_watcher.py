@@ -146,7 +146,7 @@ def test_a_node_does_not_start_without_its_users(tmp_path: Path) -> None:
 
 
 async def test_the_watcher_survives_an_unexpected_error(watcher, file, monkeypatch):
-    monkeypatch.setattr("allsource.storage.concurrency.background.RESTART_S", 0)
+    monkeypatch.setattr("allsource.storage.concurrency.event_loop.RESTART_S", 0)
     reported = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
     watcher.on_change.append(lambda before, after: 1 / 0)

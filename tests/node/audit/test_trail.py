@@ -211,7 +211,7 @@ async def test_without_a_majority_records_wait_and_are_then_stored_once() -> Non
 
 
 async def test_an_unexpected_error_loses_only_its_own_record(monkeypatch):
-    monkeypatch.setattr("allsource.storage.concurrency.background.RESTART_S", 0)
+    monkeypatch.setattr("allsource.storage.concurrency.event_loop.RESTART_S", 0)
     store, reported = Store(), []
 
     def fail_once(*_, **__):

@@ -2,11 +2,11 @@
 
 import asyncio
 
-from allsource.storage.concurrency import background
+from allsource.storage.concurrency import event_loop
 
 
 async def test_work_starts_again_until_it_returns(monkeypatch):
-    monkeypatch.setattr(background, "RESTART_S", 0)
+    monkeypatch.setattr(event_loop, "RESTART_S", 0)
     reported, failures = [], [KeyError("b"), KeyError("a")]
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
 
@@ -14,5 +14,5 @@ async def test_work_starts_again_until_it_returns(monkeypatch):
         if failures:
             raise failures.pop()
 
-    await background.keep_running(work, "the work")
+    await event_loop.keep_running(work, "the work")
     assert [context["exception"].args for context in reported] == [("a",), ("b",)]

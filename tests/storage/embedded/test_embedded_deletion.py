@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from allsource.repository import BlockingRepository
-from allsource.storage.embedded import log_scavenging, scavenging
+from allsource.storage.embedded import scavenging
 from allsource.storage.model import scavenge
 from allsource.storage.model.chunks import ZSTD
 from allsource.storage.model.errors import InvalidRequest, NotFound
@@ -105,7 +105,7 @@ async def test_a_checkpoint_keeps_its_events_until_its_policies_are_set_again(tm
 
 async def test_the_background_purges_the_files_after_an_erasure(tmp_path, monkeypatch):
     monkeypatch.setattr(scavenging, "INTERVAL_S", 0.001)
-    monkeypatch.setattr(log_scavenging, "PURGE_INTERVAL_S", 0)
+    monkeypatch.setattr(scavenging, "PURGE_INTERVAL_S", 0)
     marker = Random(1).randbytes(24)
     async with open_repository(f"rocksdb://{tmp_path}") as events:
         await events.append("customer", NewEvent("Noted", marker, encoding=BINARY))

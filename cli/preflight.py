@@ -1,4 +1,7 @@
-"""Detects data in the wrong place because a relative `data_dir` was resolved differently.
+"""Checks before nodes start.
+
+This machine must be able to run them, their backend's driver must be installed, on PostgreSQL each node's
+schema name must be valid, and their data must not be in another place.
 
 A relative `data_dir` is resolved against the config file's directory. Older releases resolve it against the
 current directory. If the events are only in the old location, the node must not start with an empty store;
@@ -15,9 +18,47 @@ from typing import NamedTuple
 
 import click
 
+from allsource.config.backends import BACKENDS, Traits
 from allsource.config.schema import Settings
 from allsource.storage.files.format import read_format
 from allsource.storage.model.errors import StorageFault
+from allsource.storage.platform import require_posix, require_rocksdb
+from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.target import node_target
+
+
+def require_platform(traits: Traits) -> None:
+    """Raise `StorageFault` if this platform cannot run a node with such a backend."""
+    if traits.in_data_dir:
+        require_rocksdb()
+    require_posix("a node")
+
+
+def require_driver(settings: Settings, backend: str | None = None) -> None:
+    """Raise `ClickException` if nodes cannot run here. `backend` overrides the one in the settings."""
+    traits = BACKENDS[backend] if backend else settings.storage.traits
+    if traits.in_server and (wrong := schema_fault(settings)) is not None:
+        raise click.ClickException(wrong)
+    try:
+        require_platform(traits)
+        if traits.in_server:
+            driver()
+    except StorageFault as error:
+        raise click.ClickException(error.message) from None
+
+
+def schema_fault(settings: Settings) -> str | None:
+    """The first error in the nodes' schema names, or None."""
+    if settings.storage.traits.in_server:
+        for node in settings.nodes:
+            try:
+                node_target(settings.storage.dsn, node.id)
+            except StorageFault as error:
+                return f"{node.id}: {error.message}"
+    return None
+
+
+# -- misplaced data
 
 
 class Misplaced(NamedTuple):
