@@ -59,6 +59,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Rejected, UpgradeRequired
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.pages import CachedSlices
+from allsource.storage.model.printable import pluralize
 
 TIMEOUT_MS_MAX = 3_600_000
 
@@ -212,7 +213,8 @@ def _read_plain(item: list[Any]) -> Any:
         raise malformed(f"no such request: {shown(op)} with {len(item) - 3} fields")
     request = layout.read(item)
     if len(item) > layout.length:
-        raise _too_new(f"the last {len(item) - layout.length} field(s) of this {layout.cls.__name__}")
+        unknown = pluralize(len(item) - layout.length, "field")
+        raise _too_new(f"the last {unknown} of this {layout.cls.__name__}")
     return request
 
 

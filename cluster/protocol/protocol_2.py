@@ -37,8 +37,6 @@ from allsource.cluster.protocol.requests import (
     PassOn,
     ReadLag,
     ReadPartition,
-    ReadStream,
-    ReadTag,
     Request,
     Result,
     StreamPage,
@@ -60,8 +58,8 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.history import stamped, unstamped
-from allsource.storage.model.pages import TYPES_MAX, Page
-from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag
+from allsource.storage.model.pages import TYPES_MAX, Page, addressed_partition
+from allsource.storage.model.partition import POLICY_STREAM
 
 VERSION = 2
 
@@ -130,7 +128,7 @@ class DiallerAdapter:
 
     def _read(self, read: PageRead) -> PageRead:
         if read.history is not None and not read.token:
-            token = make_token(_partition_of(read, self._partition_count), stamped(0, read.history))
+            token = make_token(addressed_partition(read, self._partition_count), stamped(0, read.history))
             read = read._replace(token=token, history=None)
         if isinstance(read, ReadPartition) and (read.notices or _WITH_NOTICES in read.not_types):
             # The reader applies the whole filter again, so the node may know only a part of it.
@@ -222,7 +220,9 @@ class AcceptorAdapter:
         if read.waits:
             self._long_polls.add(request_id)
         if read.token:
-            index, history = unstamped(parse_token(read.token, _partition_of(read, self._partition_count)))
+            index, history = unstamped(
+                parse_token(read.token, addressed_partition(read, self._partition_count))
+            )
             if not index:
                 read = read._replace(token="", history=history)
         if isinstance(read, ReadPartition) and _WITH_NOTICES in read.not_types:
@@ -251,12 +251,6 @@ def _is_of_protocol_2(request: Request) -> bool:
 
 def _not_defined() -> InvalidRequest:
     return InvalidRequest(f"protocol {VERSION} has no such request, or not with these fields")
-
-
-def _partition_of(read: PageRead, partition_count: int) -> int:
-    if isinstance(read, ReadStream):
-        return partition_of(read.stream, partition_count)
-    return partition_of_tag(read.tag, partition_count) if isinstance(read, ReadTag) else read.partition
 
 
 # -- pages

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
+from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, ReadPartition
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
@@ -69,15 +69,9 @@ def read_of(
 ) -> PageRead:
     """A local read of the source from `first` on. With `waits`, it is a long poll. With a `history`, it
     fails unless that is the current one."""
-    read: PageRead
-    if source.kind == "stream":
-        read = ReadStream(source.name, first, limit)
-    elif source.kind == "tag":
-        read = ReadTag(source.name, first, limit)
-    else:
-        read = ReadPartition(
-            source.partition, first, limit, prefix=selection.prefix, notices=selection.notices
-        )
+    read = source.read(first, limit)
+    if isinstance(read, ReadPartition):
+        read = read._replace(prefix=selection.prefix, notices=selection.notices)
     not_types = selection.not_types[:TYPES_MAX]  # `span_of` applies the whole filter
     return read._replace(
         types=selection.types, not_types=not_types, local=True, waits=waits, history=history

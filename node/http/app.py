@@ -15,11 +15,12 @@ from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
+from allsource.node.checkpoints import Checkpoints, Scavenging
 from allsource.node.http.about import ApiRoutes, NodeRoutes
 from allsource.node.http.backups import BackupRoutes, Backups
 from allsource.node.http.callers import Callers
-from allsource.node.http.checkpoints import CheckpointRoutes, Checkpoints
-from allsource.node.http.cluster import ActivityRoutes, Controller, MembershipRoutes, OldNodeCheck
+from allsource.node.http.checkpoints import CheckpointRoutes
+from allsource.node.http.cluster import ActivityRoutes, MembershipRoutes, OldNodeCheck
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import error_response, http_error, internal_error
@@ -43,13 +44,14 @@ from allsource.node.http.queries import check_query
 from allsource.node.http.reads import Reads
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
 from allsource.node.http.retention import RetentionRoutes
-from allsource.node.http.scavenge import ScavengeRoutes, Scavenging
+from allsource.node.http.scavenge import ScavengeRoutes
 from allsource.node.http.subscriptions.feed import Service
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.http.writes import Writes
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.reconcile.controller import Controller
 from allsource.node.retention.peers import PeerRequests
 from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError

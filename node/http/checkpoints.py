@@ -5,9 +5,8 @@ A request concerns only the node that receives it, and is never forwarded.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Protocol
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 from aiohttp import web
@@ -21,6 +20,9 @@ from allsource.node.observe.audit import Audit
 from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed, TooManyCheckpoints
 from allsource.storage.model.entry import NUMBERS_END
 from allsource.storage.model.errors import CheckpointsUnsupported, DiskFull, NotFound
+
+if TYPE_CHECKING:  # `allsource backup` imports this module, and needs no replica
+    from allsource.node.checkpoints import Checkpoints
 
 BODY_BYTES_MAX = 32 << 10
 """Enough for a name and a cut of 1024 partitions."""
@@ -48,18 +50,6 @@ class ReadCut(msgspec.Struct, forbid_unknown_fields=True):
     """Whether to hold appends before the commit indexes are read, or to release them afterwards."""
 
     hold: bool
-
-
-class Checkpoints(Protocol):
-    """What these routes need from the node; `node.checkpoints` implements it."""
-
-    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]: ...
-
-    async def make(self, name: str, cut: Sequence[int] | None) -> dict[str, Any]: ...
-
-    async def listed(self) -> dict[str, Any]: ...
-
-    async def remove(self, name: str) -> dict[str, Any]: ...
 
 
 _NAME = Parameter("name", "path", "The checkpoint's name.", schemas.CHECKPOINT, "monday")

@@ -10,10 +10,10 @@ and lag need the role `ops` or `admin`, like the sizes and positions there.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any, Protocol, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -33,6 +33,7 @@ from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, R
 from allsource.node.http.queries import Query
 from allsource.node.http.responses import JSON_TYPE, VALUE_TYPES, answer, respond
 from allsource.node.observe.audit import Audit
+from allsource.node.reconcile.controller import Controller
 from allsource.storage.model.errors import DiskFull, InvalidRequest, MapChanged, NoOwner, OutcomeUnknown
 
 CHANGE_BYTES_MAX = 64 << 10
@@ -43,27 +44,6 @@ ACTIVITY_EFFORT = 32 << 10
 Change = Callable[[ClusterMap], ClusterMap]
 OldNodeCheck = Callable[[str], Awaitable[None]]
 """Raises `UpgradeRequired` if this node, which runs release 0.2, must not join."""
-
-
-class Controller(Protocol):
-    """What these routes need from the node; `node.reconcile.controller` implements it."""
-
-    @property
-    def map(self) -> ClusterMap:
-        """The newest map that this node knows."""
-        ...
-
-    def living(self) -> Collection[str]:
-        """The members that are up, this node included."""
-        ...
-
-    async def do_without(self, node: str) -> None:
-        """Raise `InvalidRequest` if a partition has no majority without this member, which is down."""
-        ...
-
-    async def change(self, make: Change, expected: int | None = None) -> ClusterMap:
-        """Make the next map from the newest, which must have the `expected` version if one is given."""
-        ...
 
 
 _Factor = Annotated[

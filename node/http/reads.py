@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -48,7 +47,8 @@ from allsource.node.http.queries import (
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of
 from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted
-from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
+from allsource.storage.model.pages import PageRead, addressed_partition, read_from
+from allsource.storage.model.partition import partition_of, partitions_of
 
 STREAMS_MAX = 1000
 """The most streams in one page of a list."""
@@ -136,21 +136,8 @@ class Reads(ServiceRoutes):
 
         To follow a growing stream, read again from the last version that you saw plus one.
         """
-        query = Query(request)
-        stream = stream_of(request)
-        asked = ReadStream(
-            stream,
-            from_version=query.number("from", 0),
-            limit=query.limit(self.limits.read_events_max),
-            forward=query.choice("direction", "forward", "backward"),
-            types=query.types("type"),
-            not_types=query.types("not_type"),
-            until_us=until_of(query.moment("as_of")),
-            local=query.is_local(),
-            token=query.token(partition_of(stream, self.partitions)),
-        )
-        page = await self.call(request, asked, StreamPage)
-        return await _page_response(request, page, partial(responses.stream_page, asked=asked))
+        read = ReadStream(stream_of(request), until_us=until_of(Query(request).moment("as_of")))
+        return await self._page(request, read, StreamPage)
 
     @Operation(
         "GET /v1/streams/{stream}",
@@ -221,22 +208,13 @@ class Reads(ServiceRoutes):
         by `prefix`, `type` or time may have fewer events than `limit`, or none, and still have a next page.
         """
         query = Query(request)
-        partition = partition_in(request, self.partitions)
-        asked = ReadPartition(
-            partition,
-            from_position=query.number("from", 0),
-            limit=query.limit(self.limits.read_events_max),
-            forward=query.choice("direction", "forward", "backward"),
+        read = ReadPartition(
+            partition_in(request, self.partitions),
             prefix=query.beginning("prefix"),
-            types=query.types("type"),
-            not_types=query.types("not_type"),
             since_us=max(0, query.moment("since") or 0),
             until_us=until_of(query.moment("until")),
-            local=query.is_local(),
-            token=query.token(partition),
         )
-        page = await self.call(request, asked, PartitionPage)
-        return await _page_response(request, page, partial(responses.partition_page, asked=asked))
+        return await self._page(request, read, PartitionPage)
 
     @Operation(
         "GET /v1/partitions/{partition}/marks/{name}",
@@ -285,20 +263,7 @@ class Reads(ServiceRoutes):
     )
     async def read_tag(self, request: web.Request) -> web.Response:
         """Read a page of the events of all streams with a `{tag}`, by tag number."""
-        query = Query(request)
-        tag = tag_in(request)
-        asked = ReadTag(
-            tag,
-            from_number=query.number("from", 0),
-            limit=query.limit(self.limits.read_events_max),
-            forward=query.choice("direction", "forward", "backward"),
-            types=query.types("type"),
-            not_types=query.types("not_type"),
-            local=query.is_local(),
-            token=query.token(partition_of_tag(tag, self.partitions)),
-        )
-        page = await self.call(request, asked, TagPage)
-        return await _page_response(request, page, partial(responses.tag_page, asked=asked))
+        return await self._page(request, ReadTag(tag_in(request)), TagPage)
 
     @Operation(
         "GET /v1/cluster",
@@ -312,9 +277,20 @@ class Reads(ServiceRoutes):
         view = await self.call(request, DescribeCluster(), ClusterView)
         return respond(request, view.value)
 
-
-async def _page_response(request: web.Request, page: _P, make: Callable[[str, _P], bytes]) -> web.Response:
-    """The response for a page, which `make` renders in the format that the caller accepts."""
-    form = responses.form_of(request)
-    body = await connection_context_of(request).work(effort_of(page), partial(make, form, page))
-    return responses.answer(body, form, headers=responses.link_header(request, form, page.next_from))
+    async def _page(self, request: web.Request, read: PageRead, kind: type[_P]) -> web.Response:
+        """Add the parameters that all reads of events share, and respond in the format that the caller
+        accepts."""
+        query = Query(request)
+        read = read_from(read, query.number("from", 0))._replace(
+            limit=query.limit(self.limits.read_events_max),
+            forward=query.choice("direction", "forward", "backward"),
+            types=query.types("type"),
+            not_types=query.types("not_type"),
+            local=query.is_local(),
+            token=query.token(addressed_partition(read, self.partitions)),
+        )
+        page = await self.call(request, read, kind)
+        form = responses.form_of(request)
+        render = partial(responses.page_body, form, page, read)
+        body = await connection_context_of(request).work(effort_of(page), render)
+        return responses.answer(body, form, headers=responses.link_header(request, form, page.next_from))

@@ -24,8 +24,6 @@ from allsource.cluster.protocol.requests import (
     PageRead,
     PartitionPage,
     ReadPartition,
-    ReadStream,
-    ReadTag,
     StreamPage,
     TagPage,
     make_token,
@@ -47,6 +45,7 @@ from allsource.node.http.shapes import (
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event
 from allsource.storage.model.json_text import is_json
+from allsource.storage.model.pages import Page
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
 from allsource.storage.model.times import rfc3339
 
@@ -57,6 +56,13 @@ PAGE_TYPES = (*VALUE_TYPES, CLOUD_EVENTS)
 """Those of a page of events."""
 _MSGPACK_OF_VALUES = f"{MSGPACK};values"
 """A page format with JSON data as msgpack values. Its media type is that of msgpack."""
+_PAGE_FIELDS = {
+    StreamPage: ("stream", "partition", "first_version", "current_version"),
+    PartitionPage: ("partition", "last_position"),
+    TagPage: ("tag", "partition", "last_number"),
+}
+"""The fields of each kind of page that begin its body."""
+
 _quote = json.encoder.encode_basestring
 
 
@@ -175,34 +181,16 @@ def stream_list(streams: Sequence[StreamInfo], limit: int) -> StreamList:
     }
 
 
-def stream_page(form: str, page: StreamPage, asked: ReadStream) -> bytes:
-    """The body for a page of a stream. `next_from` is null on the last page."""
-    fields = {
-        "stream": page.stream,
-        "partition": page.partition,
-        "first_version": page.first_version,
-        "current_version": page.current_version,
-        **_continuation(page),
-    }
+def page_body(form: str, page: Page, asked: PageRead) -> bytes:
+    """The body for a page of events. `next_from` is null if there is no next page."""
+    fields = {name: getattr(page, name) for name in _PAGE_FIELDS[type(page)]}
+    fields["next_from"] = page.next_from or None
+    if page.deleted:
+        fields["deleted"] = page.deleted
     return _page(form, fields, _wanted(page, asked))
 
 
-def tag_page(form: str, page: TagPage, asked: ReadTag) -> bytes:
-    """The body for a page of a tag."""
-    fields = {
-        "tag": page.tag,
-        "partition": page.partition,
-        "last_number": page.last_number,
-        **_continuation(page),
-    }
-    return _page(form, fields, _wanted(page, asked))
-
-
-def _continuation(page: StreamPage | PartitionPage | TagPage) -> dict[str, int | None]:
-    return {"next_from": page.next_from or None, **({"deleted": page.deleted} if page.deleted else {})}
-
-
-def _wanted(page: StreamPage | PartitionPage | TagPage, asked: PageRead) -> list[Event]:
+def _wanted(page: Page, asked: PageRead) -> list[Event]:
     """The page's events. A partition shows its deletion records only for a prefix of system streams."""
     events = of_types(page.events(), asked.types, asked.not_types)
     if isinstance(asked, ReadPartition) and asked.prefix[:1] != SYSTEM_PREFIX:
@@ -219,16 +207,6 @@ def mark(state: MarkState) -> MarkFacts:
         "generation": state.generation,
         "token": make_token(state.partition, state.index) if state.index else None,
     }
-
-
-def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> bytes:
-    """The body for a page of a partition."""
-    fields = {
-        "partition": page.partition,
-        "last_position": page.last_position,
-        **_continuation(page),
-    }
-    return _page(form, fields, _wanted(page, asked))
 
 
 def event_json(event: Event) -> bytes:

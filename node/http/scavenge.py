@@ -6,12 +6,13 @@ A request concerns only the node that receives it, and is never forwarded.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Protocol, TypedDict
+from typing import Annotated, TypedDict
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from allsource.node.checkpoints import Scavenging
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import audited, caller_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
@@ -40,14 +41,6 @@ class ScavengeReport(TypedDict):
     removed_bytes: Annotated[int, Meta(description="Since the node started.")]
     purged_at: Annotated[int, Meta(description="Unix time of the last complete purge; 0 if none.")]
     checkpoints: Annotated[list[CheckpointFacts], Meta(description="Those that may hold deleted data.")]
-
-
-class Scavenging(Protocol):
-    """What these routes need from the node; `node.checkpoints` implements it."""
-
-    async def start(self) -> dict[str, Any]: ...
-
-    async def report(self) -> dict[str, Any]: ...
 
 
 @dataclass

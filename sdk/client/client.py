@@ -63,6 +63,7 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadRequest,
     ReadStats,
+    StreamPage,
 )
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import constructor
@@ -102,6 +103,7 @@ DEFAULT_BACKOFF = Backoff()
 
 _REQUEST_BYTES = 256
 _READ_BYTES = 16_384
+_T = TypeVar("_T")
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 
@@ -469,8 +471,7 @@ class Client:
     ) -> StreamInfo:
         """Read a stream's metadata. Raises `NotFound` if the stream does not exist."""
         request = queries.stream_info_read(stream, consistency, token)
-        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
-        return unpacking.info_of(await call.future)
+        return unpacking.info_of(await self._fetch(request, StreamPage, timeout_s))
 
     def stream(
         self,
@@ -571,9 +572,7 @@ class Client:
     ) -> MarkState:
         """Read a mark of a partition. Position and generation are 0 if it was never set."""
         request = arguments.mark_read(partition, name, consistency=consistency, token=token)
-        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
-        state: MarkState = await call.future
-        return state
+        return await self._fetch(request, MarkState, timeout_s)
 
     def scan(
         self,
@@ -750,9 +749,7 @@ class Client:
 
     async def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Return the cluster's status as one node sees it, in the form of `GET /v1/cluster`."""
-        call = await self._start(DescribeCluster(), arguments.timeout(timeout_s, self._timeout_s))
-        view: ClusterView = await call.future
-        return view.value
+        return (await self._fetch(DescribeCluster(), ClusterView, timeout_s)).value
 
     # -- internals
 
@@ -770,9 +767,7 @@ class Client:
         return unpacking.partition_events(await call.future, call)
 
     async def _count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
-        call = await self._start(ReadLag.of(partition, position, wanted), self._timeout_s)
-        lag: Lag = await call.future
-        return lag
+        return await self._fetch(ReadLag.of(partition, position, wanted), Lag)
 
     async def _beat(
         self,
@@ -784,9 +779,15 @@ class Client:
         leaves: bool = False,
     ) -> MemberShare:
         request = arguments.beat_of(group, member, holds, behind=behind, leaves=leaves)
-        call = await self._start(request, self._timeout_s)
-        share: MemberShare = await call.future
-        return share
+        return await self._fetch(request, MemberShare)
+
+    async def _fetch(
+        self, request: ReadRequest | DescribeCluster, kind: type[_T], timeout_s: float | None = None
+    ) -> _T:
+        """Send a read, and return its result, which has the type `kind`."""
+        call = await self._start(request, arguments.timeout(timeout_s, self._timeout_s))
+        result: _T = await call.future
+        return result
 
     async def _start(self, request: ReadRequest | DescribeCluster, wait_s: float) -> Call:
         """Send a read, as soon as the in-flight limit admits it."""

@@ -23,7 +23,8 @@ from allsource.cluster.protocol.subscriptions import (
 )
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import TYPES_MAX, EventSource, Selection, Span
+from allsource.storage.model.pages import TYPES_MAX
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_S = 30.0
 """The timeout of each read."""

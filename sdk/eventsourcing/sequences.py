@@ -45,7 +45,6 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.subscriptions import EventSource
@@ -157,14 +156,13 @@ class Sequences:
 
     async def _ids_of(self, events: EventStreamRepository, result: AppendResult, count: int) -> list[int]:
         """The ids of an append's events. It has committed, so this raises no error."""
-        _, history = unstamped(result.index)
-        if history != self._appended_in:
+        if result.history != self._appended_in:
             try:
                 await self.notification_ids(events)
             except AllsourceError as error:
                 _log.warning("events of %s are recorded, but their ids are unknown: %s", self.tag, error)
                 return []
-            self._appended_in = history
+            self._appended_in = result.history
         return [self._ids.id_of(result.tag_number - later) for later in reversed(range(count))]
 
     async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> Head:

@@ -2,6 +2,7 @@
 
 Modules
     stream_repository  `EventStreamRepository`, the API that all backends share
+    paging             its reads of several pages
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
     scavenging         when and how a repository applies retention policies and removes deleted data
     group_sync         group commit: concurrent writers share one fsync

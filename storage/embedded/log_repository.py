@@ -77,7 +77,6 @@ from allsource.storage.model.pages import (
     PartitionPage,
     ReadPartition,
     ReadStream,
-    ReadTag,
     newest_of,
     of_types,
     read_from,
@@ -261,10 +260,7 @@ class LogRepository(EventStreamRepository):
         return self._end(partition).last_index if partition < self.partition_count else 0
 
     def _lineage(self, source: EventSource) -> Lineage:
-        kind, partition, name = source
-        read: PageRead = ReadPartition(partition)
-        if kind != "partition":
-            read = ReadStream(name) if kind == "stream" else ReadTag(name)
+        read = source.read()
         partition = self._partition_of(read)
         return tuple(
             fork._replace(after=self._reader.newest(read, partition, fork.after))

@@ -19,11 +19,11 @@ for memory and RocksDB, and `postgres.repository` for PostgreSQL.
 from __future__ import annotations
 
 import asyncio
-import heapq
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from datetime import datetime
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from time import time_ns
@@ -32,6 +32,7 @@ from typing import Any, ClassVar, Self
 
 from allsource.config import compat
 from allsource.config.schema import Limits
+from allsource.storage.embedded import paging
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, Scavenger, ScavengeResult
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.answers import (
@@ -60,18 +61,16 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     StreamDeleted,
     Unavailable,
-    overtaken,
 )
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream, ReadTag
+from allsource.storage.model.pages import PageRead, ReadStream, addressed_partition
 from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
     check_name,
-    partition_of,
     partition_of_tag,
 )
 from allsource.storage.model.queries import Consistency, StreamsRead, checked_partition, page_size
@@ -293,7 +292,7 @@ class EventStreamRepository(ABC):
         `TooLarge`, `Overloaded` and `DiskFull` mean that nothing was written. After `OutcomeUnknown`,
         reopen the repository and retry with the same ids.
         """
-        parts = _parts(appends, stream, events, expected_version)
+        parts = queries.stream_appends(appends, stream, events, expected_version)
         async with self._call(timeout_s, writes=True):
             return await self._append_parts("appends", parts, expected_tag, marks)
 
@@ -534,37 +533,8 @@ class EventStreamRepository(ABC):
             )
         )
 
-    async def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
-        page = await self._execute(read)
-        low, high = 1, 0  # the versions that the iteration has not covered
-        if len(page) == read.limit:
-            info = await self._stream_info(EntityId(read.stream))
-            low, high = info.first_version, info.current_version
-        while True:
-            for event in page:
-                yield event
-            if len(page) < read.limit:
-                break
-            low, high = (page[-1].version + 1, high) if read.forward else (low, page[-1].version - 1)
-            if low > high:
-                return
-            try:
-                page = await self._read(read._replace(from_version=low if read.forward else high))
-            except NotFound:
-                page = []
-            if read.forward and not (page and page[0].version == low):
-                await self._check_not_deleted(read.stream, low, high)
-        if not read.forward and low <= high:
-            await self._check_not_deleted(read.stream, low, high)
-
-    async def _check_not_deleted(self, stream: str, low: int, high: int) -> None:
-        """Raise `EventsDeleted` if the stream has lost any of the versions from `low` to `high`."""
-        try:
-            first_version = (await self._stream_info(EntityId(stream))).first_version
-        except NotFound as missing:
-            first_version = missing.details.get("deleted_at", high) + 1
-        if first_version > low:
-            raise overtaken(stream, low, first_version, high)
+    def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
+        return paging.whole_stream(read, self._execute, partial(self._stream_info, EntityId(read.stream)))
 
     async def _execute(self, read: PageRead, timeout_s: float | None = None) -> list[Event]:
         """`_read` for a caller's read, with its token and timeout."""
@@ -576,13 +546,7 @@ class EventStreamRepository(ABC):
             return await self._read(read)
 
     def _partition_of(self, read: PageRead) -> int:
-        if isinstance(read, ReadStream):
-            return partition_of(read.stream, self.partition_count)
-        return (
-            partition_of_tag(read.tag, self.partition_count)
-            if isinstance(read, ReadTag)
-            else read.partition
-        )
+        return addressed_partition(read, self.partition_count)
 
     @abstractmethod
     async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
@@ -721,13 +685,9 @@ class EventStreamRepository(ABC):
         self, source: EventSource, first: int | None, most: int, backward: bool = False
     ) -> list[Event]:
         """A source's events from the number `first` on, with its deletion records."""
-        kind, partition, name = source
-        if kind == "tag":
-            return await self._read(ReadTag(name, first or 0, most, not backward))
-        if kind == "partition":
-            return await self._read(ReadPartition(partition, first or 0, most, not backward), records=True)
+        read = source.read(first or 0, most, forward=not backward)
         try:
-            return await self._read(ReadStream(name, first or 0, most, not backward))
+            return await self._read(read, records=source.kind == "partition")
         except NotFound:
             return []
 
@@ -769,38 +729,13 @@ class EventStreamRepository(ABC):
         first = queries.partition_read(
             0, 1, size, False, prefix, types, not_types, since, until, consistency
         )
-        return self._merge_by_time(queries.partition_numbers(partitions), first)
+        chosen = queries.partition_numbers(partitions)
 
-    async def _merge_by_time(
-        self, chosen: list[int] | None, read: ReadPartition
-    ) -> AsyncGenerator[Event, None]:
-        count = self.partition_count
-        partitions = [
-            self._scan_partition(read._replace(partition=checked_partition(partition, count)))
-            for partition in (range(count) if chosen is None else chosen)
-        ]
-        waiting: list[tuple[int, int, Event]] = []
-        first = await asyncio.gather(*(anext(events, None) for events in partitions))
-        for partition, event in enumerate(first):
-            if event is not None:
-                waiting.append((event.timestamp_us, partition, event))
-        heapq.heapify(waiting)
-        while waiting:
-            _, partition, event = waiting[0]
-            yield event
-            next_event = await anext(partitions[partition], None)
-            if next_event is None:
-                heapq.heappop(waiting)
-            else:
-                heapq.heapreplace(waiting, (next_event.timestamp_us, partition, next_event))
+        def numbers() -> Iterable[int]:
+            count = self.partition_count
+            return range(count) if chosen is None else [checked_partition(each, count) for each in chosen]
 
-    async def _scan_partition(self, read: ReadPartition) -> AsyncIterator[Event]:
-        last = ReadPartition(read.partition, limit=1, forward=False, prefix=read.prefix, local=read.local)
-        end = max((event.position for event in await self._read(last)), default=0)
-        while read.from_position <= end and (page := await self._read(read)):
-            for event in page:
-                yield event
-            read = read._replace(from_position=page[-1].position + 1)
+        return paging.merge_by_time(numbers, first, self._read)
 
     # -- checkpoints
 
@@ -901,22 +836,3 @@ class EventStreamRepository(ABC):
 def feed_of(events: EventStreamRepository) -> Feed:
     """The source of a repository's subscriptions, for the packages that build on repositories."""
     return events._feed("")
-
-
-def _parts(
-    arguments: Sequence[Any],
-    stream: str | None,
-    events: Events | None,
-    expected_version: Expectation | None,
-) -> Sequence[Any]:
-    """Convert either form of `append`'s arguments to one `StreamAppend` for each stream."""
-    given: dict[str, Any] = {"stream": stream, "events": events, "expected_version": expected_version}
-    named = {name: value for name, value in given.items() if value is not None}
-    if not named and not (arguments and isinstance(arguments[0], str)):
-        return arguments
-    try:
-        return [StreamAppend(*arguments, **named)]
-    except TypeError:
-        raise InvalidRequest(
-            "append takes (stream, events, expected_version), or StreamAppend values"
-        ) from None

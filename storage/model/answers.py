@@ -11,6 +11,7 @@ from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.history import unstamped
 from allsource.storage.model.packing import Natural
 from allsource.storage.model.times import as_datetime
 
@@ -48,12 +49,18 @@ class AppendResult(NamedTuple):
     partition: Natural
     index: Natural  # type: ignore[assignment]  # a field, not tuple.index
     """Log index of its entry, 0 where there is no log (PostgreSQL without a cluster). In a cluster, its
-    high bits hold the id of the history, which a restore changes."""
+    high bits hold `history`, because programs unpack seven fields and rebuild the result from them."""
     first_position: Natural
     last_position: Natural
     streams: tuple[AppendedStream, ...]
     duplicate: bool
     tag_number: Natural = 0
+
+    @property
+    def history(self) -> int:
+        """The id of the history in which the append was committed, which a restore changes; 0 outside a
+        cluster."""
+        return unstamped(self.index)[1]
 
     @property
     def token(self) -> str:

@@ -19,6 +19,7 @@ from allsource.storage.model.chunks import PLAIN, Chunk, PackedEvent, decode_chu
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import HISTORY_MAX
 from allsource.storage.model.packing import Natural, new_tuple, pack
+from allsource.storage.model.partition import partition_of, partition_of_tag
 
 TYPES_MAX = 256
 """Event types that one read may name in `types`, and in `not_types`."""
@@ -287,6 +288,13 @@ def newest_of(page: Page) -> int:
     if isinstance(page, StreamPage):
         return page.current_version
     return page.last_number if isinstance(page, TagPage) else page.last_position
+
+
+def addressed_partition(read: PageRead, partition_count: int) -> int:
+    """The partition that holds the stream or tag of a read, or that the read names."""
+    if isinstance(read, ReadStream):
+        return partition_of(read.stream, partition_count)
+    return partition_of_tag(read.tag, partition_count) if isinstance(read, ReadTag) else read.partition
 
 
 def read_from(read: PageRead, number: int) -> PageRead:

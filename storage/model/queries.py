@@ -7,10 +7,11 @@ limit under its own name for it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
+from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import (
     AppendPart,
     AppendRequest,
@@ -29,7 +30,8 @@ from allsource.storage.model.arguments import (
 )
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.expected import ANY
+from allsource.storage.model.events import Events
+from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
 from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
@@ -46,6 +48,25 @@ _NO_TYPES = ()
 
 
 # -- appending
+
+
+def stream_appends(
+    arguments: Sequence[Any],
+    stream: str | None,
+    events: Events | None,
+    expected_version: Expectation | None,
+) -> Sequence[Any]:
+    """Convert either form of a repository's `append` arguments to one `StreamAppend` for each stream."""
+    given: dict[str, Any] = {"stream": stream, "events": events, "expected_version": expected_version}
+    named = {name: value for name, value in given.items() if value is not None}
+    if not named and not (arguments and isinstance(arguments[0], str)):
+        return arguments
+    try:
+        return [StreamAppend(*arguments, **named)]
+    except TypeError:
+        raise InvalidRequest(
+            "append takes (stream, events, expected_version), or StreamAppend values"
+        ) from None
 
 
 def packed_parts(argument: str, parts: Iterable[object], *, compress: bool) -> tuple[AppendPart, ...]:

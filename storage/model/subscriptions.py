@@ -25,6 +25,7 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, check_event_type
 from allsource.storage.model.history import FOUNDED, HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
 from allsource.storage.model.notices import Notice, is_record
+from allsource.storage.model.pages import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
     check_beginning,
@@ -34,9 +35,6 @@ from allsource.storage.model.partition import (
     partition_of_tag,
 )
 from allsource.storage.model.printable import pluralize
-
-TYPES_MAX = 256
-"""The maximum length of a subscription's `types`, and of its `not_types`."""
 
 Types: TypeAlias = Iterable[str] | None
 """A filter by event type, as a caller gives it. None and an empty list both mean no filter."""
@@ -55,6 +53,12 @@ class EventSource(NamedTuple):
         if self.kind == "partition":
             return event.position
         return event.version if self.kind == "stream" else event.tag_number
+
+    def read(self, first: int = 0, limit: int = 1, *, forward: bool = True) -> PageRead:
+        """An unfiltered read from the number `first` on; 0 starts at the first or the newest event."""
+        if self.kind == "partition":
+            return ReadPartition(self.partition, first, limit, forward)
+        return (ReadStream if self.kind == "stream" else ReadTag)(self.name, first, limit, forward)
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name!r}" if self.name else f"partition {self.partition}"

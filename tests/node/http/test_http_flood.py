@@ -399,7 +399,7 @@ async def test_large_bodies_are_parsed_off_the_loop_and_small_ones_on_it(
         return call
 
     monkeypatch.setattr(json_bodies, "one_stream", watched("parse", json_bodies.one_stream))
-    monkeypatch.setattr(answers, "stream_page", watched("show", answers.stream_page))
+    monkeypatch.setattr(answers, "page_body", watched("show", answers.page_body))
     get = GET.replace(b"/events", b"/events?limit=10000")
     get = get.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
     async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
