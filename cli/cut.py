@@ -33,7 +33,7 @@ class CutSearch(NamedTuple):
     """For each partition, the node that reported its index."""
 
 
-class _Round(NamedTuple):
+class _Reading(NamedTuple):
     """One reading of the commit indexes."""
 
     indexes: dict[int, int]
@@ -82,7 +82,7 @@ async def _read(
     *,
     hold: bool,
     wait_s: float = 0.0,
-) -> _Round:
+) -> _Reading:
     """Ask every node. `wait_s`: the time for a request that may have to open its connection."""
     indexes: dict[int, int] = {}
     answered, outdated, leaders = {}, set(), {}
@@ -101,4 +101,4 @@ async def _read(
                 indexes[partition], leaders[partition] = index, node
 
     await ask_together(starmap(ask, addresses.items()), lambda: len(indexes) == partitions, _RESPONSE_S)
-    return _Round(indexes, answered, frozenset(outdated), leaders)
+    return _Reading(indexes, answered, frozenset(outdated), leaders)

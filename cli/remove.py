@@ -93,7 +93,7 @@ def delete(forever: bool, **options: Any) -> int:
     Shows what it will remove, and asks. A stream that gets new events after the preview is left unchanged,
     and the exit status is 1. Without --forever, an append reopens a stream after its old version.
     """
-    return _remove(Removal("delete", forever=forever), **options)
+    return _remove(RemovalCommand("delete", forever=forever), **options)
 
 
 @click.command()
@@ -113,7 +113,7 @@ def truncate(before: int, **options: Any) -> int:
     Shows what it will remove, and asks. With --prefix or --tag, a stream that ends below that version loses
     all the events in the preview.
     """
-    return _remove(Removal("truncate", before=before), **options)
+    return _remove(RemovalCommand("truncate", before=before), **options)
 
 
 @click.command()
@@ -133,11 +133,11 @@ def erase(versions: tuple[int, ...], **options: Any) -> int:
     their names. Without --version, a stream that gets new events after the preview is left unchanged, and
     the exit status is 1.
     """
-    return _remove(Removal("erase", versions=tuple(sorted(set(versions))) or None), **options)
+    return _remove(RemovalCommand("erase", versions=tuple(sorted(set(versions))) or None), **options)
 
 
 def _remove(
-    removal: Removal,
+    removal: RemovalCommand,
     *,
     target: Target,
     stream: str | None,
@@ -148,7 +148,7 @@ def _remove(
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    selection = Selection(stream, prefix, tag, expected_version)
+    selection = StreamSelection(stream, prefix, tag, expected_version)
     _check(selection, removal)
     steps = run_loop(_plan(target, selection, removal))
     asks = bool(steps) and not (yes or dry_run)
@@ -170,7 +170,7 @@ def _remove(
     return int(any(step.error for step in steps))
 
 
-def _check(selection: Selection, removal: Removal) -> None:
+def _check(selection: StreamSelection, removal: RemovalCommand) -> None:
     stream, prefix, tag, expected = selection
     if [stream, prefix, tag].count(None) != 2:
         raise click.UsageError("specify exactly one of STREAM, --prefix PREFIX and --tag TAG")
@@ -186,17 +186,17 @@ def _check(selection: Selection, removal: Removal) -> None:
         removal.command(stream)
 
 
-async def _plan(target: Target, selection: Selection, removal: Removal) -> list[Step]:
+async def _plan(target: Target, selection: StreamSelection, removal: RemovalCommand) -> list[StreamChange]:
     async with target.connect() as client:
         return await plan(client, selection, removal)
 
 
-async def _carry_out(target: Target, steps: list[Step]) -> None:
+async def _carry_out(target: Target, steps: list[StreamChange]) -> None:
     async with target.connect() as client:
         await carry_out(client, steps)
 
 
-def _preview(steps: Sequence[Step], removal: Removal, streams_max: int) -> list[str]:
+def _preview(steps: Sequence[StreamChange], removal: RemovalCommand, streams_max: int) -> list[str]:
     if not steps:
         return ["nothing to remove"]
     lines = [f"  {step.stream}: {_versions(step)}" for step in steps[:streams_max]]
@@ -206,7 +206,7 @@ def _preview(steps: Sequence[Step], removal: Removal, streams_max: int) -> list[
     return [f"{_total(steps)} will be {_DONE[removal.operation]}{forever}:", *lines]
 
 
-def _versions(step: Step) -> str:
+def _versions(step: StreamChange) -> str:
     versions = step.versions
     if len(versions) < 2:
         return f"version {versions[0]} of {step.version}" if versions else "no events"
@@ -214,13 +214,15 @@ def _versions(step: Step) -> str:
     return f"versions {listed} of {step.version}"
 
 
-def _total(steps: Sequence[Step]) -> str:
+def _total(steps: Sequence[StreamChange]) -> str:
     events = sum(len(step.versions) for step in steps)
     bound = "at most " if any(step.is_upper_bound for step in steps) else ""
     return f"{bound}{pluralize(events, 'event')} of {pluralize(len(steps), 'stream')}"
 
 
-def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: bool) -> None:
+def _report(
+    steps: Sequence[StreamChange], removal: RemovalCommand, *, dry_run: bool, as_json: bool
+) -> None:
     done = [step for step in steps if step.result == "done"]
     for step in steps:
         if isinstance(step.error, WrongExpectedVersion):
@@ -253,7 +255,7 @@ def _report(steps: Sequence[Step], removal: Removal, *, dry_run: bool, as_json: 
         say(f"{_DONE[removal.operation]} {_total(done)}{left}")
 
 
-class Removal(NamedTuple):
+class RemovalCommand(NamedTuple):
     """What to do to a stream."""
 
     operation: Literal["truncate", "delete", "erase"]
@@ -280,7 +282,7 @@ class Removal(NamedTuple):
             await client.erase(stream, self.versions, expected_version=expected)
 
 
-class Selection(NamedTuple):
+class StreamSelection(NamedTuple):
     """The streams to change: exactly one of the first three fields is set."""
 
     stream: str | None
@@ -291,13 +293,13 @@ class Selection(NamedTuple):
 
 
 @dataclass(slots=True)
-class Step:
+class StreamChange:
     """The planned change of one stream, and its result."""
 
     stream: str
     version: int
     """The stream's version in the preview, or 0 if it is already deleted."""
-    removal: Removal
+    removal: RemovalCommand
     versions: range | tuple[int, ...]
     """The versions of the affected events."""
     expected: Expectation
@@ -308,10 +310,10 @@ class Step:
     """Whether `versions` may include deleted ones, because the user cannot read the stream."""
 
 
-async def plan(client: Client, selection: Selection, removal: Removal) -> list[Step]:
+async def plan(client: Client, selection: StreamSelection, removal: RemovalCommand) -> list[StreamChange]:
     """The steps, ordered by stream name. A stream with nothing to remove has none."""
     first_versions = await _first_versions(client, selection, removal)
-    steps: list[Step] = []
+    steps: list[StreamChange] = []
     progress = ProgressLine("checked", "streams")
 
     async def check(stream: str) -> None:
@@ -331,11 +333,11 @@ async def plan(client: Client, selection: Selection, removal: Removal) -> list[S
     return sorted(steps, key=lambda step: step.stream)
 
 
-async def carry_out(client: Client, steps: list[Step]) -> None:
+async def carry_out(client: Client, steps: list[StreamChange]) -> None:
     """Set each step's result. A stream that has changed is skipped; any other error stops the run."""
     progress = ProgressLine("finished", "streams")
 
-    async def take(step: Step) -> None:
+    async def take(step: StreamChange) -> None:
         step.result = "outcome_unknown"  # if the command is interrupted now
         try:
             await step.removal.send(client, step.stream, step.expected)
@@ -353,13 +355,15 @@ async def carry_out(client: Client, steps: list[Step]) -> None:
         progress.end()
 
 
-def _step(stream: str, first: int, version: int, removal: Removal, selection: Selection) -> Step | None:
+def _step(
+    stream: str, first: int, version: int, removal: RemovalCommand, selection: StreamSelection
+) -> StreamChange | None:
     """Fit the removal to a stream that holds the versions from `first` to `version`."""
     versions: range | tuple[int, ...] = range(first, version + 1)
     expected: Expectation = version
     if removal.operation == "delete":
         is_needed = version > 0 or selection.stream is not None
-        return Step(stream, version, removal, versions, expected) if is_needed else None
+        return StreamChange(stream, version, removal, versions, expected) if is_needed else None
     if removal.operation == "truncate":
         removal = removal._replace(before=min(removal.before, version + 1))
         versions, expected = range(first, removal.before), "any"  # later events are not affected
@@ -368,10 +372,10 @@ def _step(stream: str, first: int, version: int, removal: Removal, selection: Se
         removal, expected = removal._replace(versions=versions), "any"
     if selection.expected is not None:
         expected = selection.expected
-    return Step(stream, version, removal, versions, expected) if versions else None
+    return StreamChange(stream, version, removal, versions, expected) if versions else None
 
 
-def _check_exact(stream: str, version: int, expected: int | None, removal: Removal) -> None:
+def _check_exact(stream: str, version: int, expected: int | None, removal: RemovalCommand) -> None:
     """Raise the error that the node would, for a stream that the user has named."""
     if expected is not None and expected != version:
         raise WrongExpectedVersion(stream, expected, version)
@@ -384,7 +388,7 @@ def _check_exact(stream: str, version: int, expected: int | None, removal: Remov
         raise state
 
 
-async def _version_if_allowed(client: Client, stream: str, removal: Removal) -> int:
+async def _version_if_allowed(client: Client, stream: str, removal: RemovalCommand) -> int:
     """The stream's version. Raises the error that prevents its removal."""
     try:
         await removal.send(client, stream, NEVER_MET)
@@ -393,7 +397,9 @@ async def _version_if_allowed(client: Client, stream: str, removal: Removal) -> 
     raise AssertionError("no stream has this version")
 
 
-async def _first_versions(client: Client, selection: Selection, removal: Removal) -> dict[str, int]:
+async def _first_versions(
+    client: Client, selection: StreamSelection, removal: RemovalCommand
+) -> dict[str, int]:
     """The selected streams, each with its first version, or 0 if that is unknown."""
     if selection.prefix is not None:
         infos = await client.list_streams(prefix=selection.prefix, limit=None)

@@ -47,7 +47,7 @@ class _NoPreview(click.ClickException):
     """No node can run the dry run at the moment."""
 
 
-class _Stored(NamedTuple):
+class _CurrentPolicies(NamedTuple):
     policies: list[RetentionPolicy]
     suspended: bool
     status: ClusterStatus
@@ -201,15 +201,15 @@ def _one_prefix(argument: str | None, option: str | None) -> str:
     return given[0]
 
 
-async def _read(target: Target) -> _Stored:
+async def _read(target: Target) -> _CurrentPolicies:
     async with target.connect() as client:
         policies, suspended = await client.retention(), await client.is_retention_suspended()
-        return _Stored(policies, suspended, ClusterStatus.read(await client.cluster()))
+        return _CurrentPolicies(policies, suspended, ClusterStatus.read(await client.cluster()))
 
 
 def _change(
     target: Target,
-    old: _Stored,
+    old: _CurrentPolicies,
     new: list[RetentionPolicy] | None,
     prefixes: list[str],
     *,

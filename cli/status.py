@@ -18,7 +18,7 @@ from allsource.cli.admin import AdminClient, AdminError
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
-from allsource.cli.members.progress import Progress
+from allsource.cli.members.progress import ChangeProgress
 from allsource.cli.members.report import check_health
 from allsource.cli.options import check_option, json_option
 from allsource.cli.output import echo_json, echo_table, say, to_type
@@ -76,7 +76,7 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
         if members is not None:
             echo_security(members)
     if check:
-        check_health(Progress(status, late=(), silent=()))
+        check_health(ChangeProgress(status, late=(), silent=()))
     return 0
 
 

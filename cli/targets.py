@@ -35,7 +35,7 @@ _WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minute
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
 
 
-class Duration(click.FloatRange):
+class DurationOption(click.FloatRange):
     """A duration option: seconds, or a number with a unit, such as `500ms` or `2m`. Unlike click's range,
     it rejects `nan`."""
 
@@ -124,7 +124,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @click.option("--key", type=EXISTING_FILE, help="The private key of --cert.")
     @click.option(
         "--timeout",
-        type=Duration(0.05, 600),
+        type=DurationOption(0.05, 600),
         default=5.0,
         show_default=True,
         metavar="S",

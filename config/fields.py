@@ -24,7 +24,7 @@ from allsource.config.schema import (
     StorageSettings,
     TlsSettings,
 )
-from allsource.config.values import Count, Duration, Kind
+from allsource.config.values import Count, Duration, ValueKind
 
 SECTIONS: dict[str, type] = {
     "limits": Limits,
@@ -47,7 +47,7 @@ class SettingField:
 
     key: str
     field: str
-    kind: Kind
+    kind: ValueKind
     default: Any
 
 

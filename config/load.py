@@ -85,7 +85,7 @@ def load_settings(
     `as_client` grants that exemption without looking for the cluster's data, because the caller starts no
     node.
     """
-    reader = _Reader(_folder_of(path), env, overrides or {}, as_client=as_client)
+    reader = _ConfigReader(_folder_of(path), env, overrides or {}, as_client=as_client)
     text = read_text(Path(path), reader.faults)
     top = read_mapping(text, reader.faults) if text is not None else None
     settings = reader.settings(top) if top is not None else None
@@ -117,7 +117,7 @@ class _Override(NamedTuple):
     origin: str
 
 
-class _Reader:
+class _ConfigReader:
     """Reads one configuration, and collects its errors and the keys that they concern."""
 
     def __init__(
@@ -130,7 +130,7 @@ class _Reader:
         self._as_client = as_client
         self._waived: list[DeprecatedUse] = []
         self._warnings: list[str] = []
-        self._paddings: dict[str, Padding] = {}
+        self._paddings: dict[str, PaddedSecret] = {}
         self._faulty: set[str] = set()
         self._lines: dict[str, int] = {}
         self._outside = dict(self._outside_values(env, overrides))
@@ -307,7 +307,7 @@ class _Reader:
             text = meant
         elif text != meant:
             cause = padding_of(text) or "is UTF-16"
-            self._paddings[key] = Padding(meant, f"{origin or 'the value'} {cause}")
+            self._paddings[key] = PaddedSecret(meant, f"{origin or 'the value'} {cause}")
         return self._parsed(setting, text, line, key, origin)
 
     def _secret_in(self, setting: SettingField, name: str, line: int, key: str) -> Any:
@@ -440,7 +440,7 @@ _SECRET_LENGTH_MIN = 8
 _TO_KEEP = 'to keep the padding, write {literal: "..."}'
 
 
-class Padding(NamedTuple):
+class PaddedSecret(NamedTuple):
     """What is known about one padded secret."""
 
     secret: str
@@ -449,7 +449,7 @@ class Padding(NamedTuple):
     """A clause such as "the file key.txt ends with white space"."""
 
 
-def without_padding(settings: Settings, paddings: Mapping[str, Padding]) -> Settings:
+def without_padding(settings: Settings, paddings: Mapping[str, PaddedSecret]) -> Settings:
     """The settings with trimmed secrets, and a warning for each. `paddings` is by the setting's key."""
     if not paddings:
         return settings
@@ -474,7 +474,7 @@ def without_padding(settings: Settings, paddings: Mapping[str, Padding]) -> Sett
     return replace(settings, warnings=(*settings.warnings, *warnings))
 
 
-def _rotated(settings: Settings, paddings: Mapping[str, Padding]) -> Settings:
+def _rotated(settings: Settings, paddings: Mapping[str, PaddedSecret]) -> Settings:
     client_secret = paddings["client_secret"].secret if "client_secret" in paddings else ""
     if "secret" in paddings:
         settings = replace(settings, secret=paddings["secret"].secret, previous_secret=settings.secret)

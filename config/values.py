@@ -73,7 +73,7 @@ EXAMPLE_SECRET = "change-me"
 """The prefix of the example secrets, which are public."""
 
 
-class Kind(Protocol):
+class ValueKind(Protocol):
     """The syntax and range of a setting's value."""
 
     @property

@@ -47,7 +47,7 @@ from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState, founding_map_for
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.bootstrap.origins import Origins
-from allsource.node.checkpoints import Checkpoints, Scavenging
+from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.compiled import loading
 from allsource.node.console.site import ConsoleSite, schemes_of
 from allsource.node.http.app import make_app
@@ -393,7 +393,7 @@ class Parts:
             stop_readiness=participation.view.stop_waits_for,
             answered=self._instruments.http_answered,
             checkpoints=checkpoints,
-            scavenging=Scavenging(node_id, self._member, checkpoints),
+            scavenging=ScavengeControl(node_id, self._member, checkpoints),
             backups=Backups(self.storage, self._member, wall_us),
             secrets=secrets,
             controller=lambda: member.controller if (member := self._member()) else None,

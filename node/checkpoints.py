@@ -159,7 +159,7 @@ class Checkpoints:
         }
 
 
-class Scavenging:
+class ScavengeControl:
     """Serves `/v1/scavenge`: starts a scavenge of this node, and reports what still holds deleted data.
     `member` returns None until the node has joined its cluster."""
 

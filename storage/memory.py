@@ -59,7 +59,7 @@ class MemoryStorage:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
         self.has_deletions = False
-        self._logs = [_Log(state=PartitionState(p)) for p in range(partition_count + 1)]
+        self._logs = [_MemoryLog(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: deque[list[_Undo]] = deque()
         self._closed = False
@@ -243,7 +243,7 @@ class MemoryStorage:
             self.sync()
             self._closed = True
 
-    def _log(self, partition: int) -> _Log:
+    def _log(self, partition: int) -> _MemoryLog:
         self._check_open()
         return self._logs[partition]
 
@@ -287,7 +287,7 @@ def _page(slices: list[_Slice], start: int, *, forward: bool, slices_max: int) -
 
 
 @dataclass(slots=True, kw_only=True)
-class _Log(MemoryIndexes):
+class _MemoryLog(MemoryIndexes):
     """One partition: its entries (index 1 first) and the indexes that follow from them."""
 
     state: PartitionState

@@ -18,13 +18,13 @@ from allsource.cli.bench.measure import WorkloadResult, machine_facts, median_ro
 from allsource.cli.bench.workloads import WORKLOADS, Bench
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
-from allsource.cli.control.cluster import ClusterProcess, Node
+from allsource.cli.control.cluster import ClusterProcess, ControlledNode
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import show_ms, show_rate
 from allsource.cli.output import echo, echo_json, echo_table, markdown_table, note, say
-from allsource.cli.targets import Duration, connect
+from allsource.cli.targets import DurationOption, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
 from allsource.config.text_file import BYTES_MAX, NotText, decoded
@@ -52,7 +52,11 @@ COLUMNS = (
     help="A workload to run; repeatable. All by default.",
 )
 @click.option(
-    "--seconds", type=Duration(0.1, 600), default=5.0, show_default=True, help="Duration of each workload."
+    "--seconds",
+    type=DurationOption(0.1, 600),
+    default=5.0,
+    show_default=True,
+    help="Duration of each workload.",
 )
 @click.option(
     "--rounds",
@@ -75,7 +79,7 @@ COLUMNS = (
 )
 @click.option(
     "--minutes",
-    type=Duration(0.01, unit_s=60),
+    type=DurationOption(0.01, unit_s=60),
     default=30.0,
     show_default=True,
     help="Time limit for filling the cluster with --grow.",
@@ -189,9 +193,9 @@ async def _run(bench: Bench, *, names: list[str], rounds: int) -> list[WorkloadR
     return [median_round(measured) for measured in results.values()]
 
 
-def _adopted(config: Path) -> dict[str, Node]:
+def _adopted(config: Path) -> dict[str, ControlledNode]:
     """The running nodes if all are on this machine, otherwise none, because their CPU times are summed."""
-    nodes: dict[str, Node] = {}
+    nodes: dict[str, ControlledNode] = {}
     with contextlib.suppress(LookupError):
         for node in load_settings(config).nodes:
             nodes[node.id] = AdoptedNode(node, config)

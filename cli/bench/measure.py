@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from allsource.cli.bench.events import Events
-from allsource.cli.control.cluster import Node
+from allsource.cli.control.cluster import ControlledNode
 from allsource.cli.numbers import percentile, show_ms
 from allsource.config.durability import guarantee_of
 from allsource.config.schema import Settings
@@ -63,7 +63,7 @@ def median_round(rounds: Sequence[WorkloadResult]) -> WorkloadResult:
 class Meter:
     """CPU time of servers and client between two moments."""
 
-    def __init__(self, nodes: Sequence[Node]) -> None:
+    def __init__(self, nodes: Sequence[ControlledNode]) -> None:
         self._nodes = nodes
         self._servers = self._server_cpu()
         self._client = time.process_time()
@@ -86,7 +86,7 @@ async def closed_loop(
     workers: int,
     seconds: float,
     warm_up_s: float,
-    nodes: Sequence[Node],
+    nodes: Sequence[ControlledNode],
     clock: Callable[[], float] = time.perf_counter,
 ) -> WorkloadResult:
     """Run `workers` loops that each repeat the operation as soon as it returns. `clock` gives seconds.

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.measure import Meter, Operation, WorkloadResult, closed_loop
-from allsource.cli.control.cluster import ClusterProcess, Node
+from allsource.cli.control.cluster import ClusterProcess, ControlledNode
 from allsource.client import Client, NewEvent
 from allsource.client.arguments import Consistency
 
@@ -39,7 +39,7 @@ class Bench:
 
     client: Client
     cluster: ClusterProcess
-    nodes: Sequence[Node]
+    nodes: Sequence[ControlledNode]
     """The servers whose CPU time is counted; empty if they are elsewhere."""
     seconds: float
     warm_up_s: float = 0.5

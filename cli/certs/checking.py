@@ -45,7 +45,7 @@ class CheckedCertificate(NamedTuple):
     signed_by: str
 
 
-class Fault(NamedTuple):
+class FileProblem(NamedTuple):
     """A problem with a file."""
 
     of: str
@@ -62,7 +62,7 @@ class Findings:
     def __init__(self, of: str, remedy: str) -> None:
         """`remedy` is the default advice for a fault."""
         self.seen: list[CheckedCertificate] = []
-        self.faults: list[Fault] = []
+        self.faults: list[FileProblem] = []
         self._of = of
         self._remedy = remedy
 
@@ -73,7 +73,7 @@ class Findings:
 
     def add_fault(self, path: Path, trouble: str, remedy: str = "") -> None:
         """Record a fault."""
-        self.faults.append(Fault(self._of, path, trouble, remedy or self._remedy))
+        self.faults.append(FileProblem(self._of, path, trouble, remedy or self._remedy))
 
     def read(self, reader: Callable[[Path], Content], path: Path) -> Content | None:
         """Read a file. Records a fault and returns None if that fails."""

@@ -57,7 +57,7 @@ _HOLDER: list[tuple[x509.ExtensionType, bool]] = [
 """Certificate extensions, each with its `critical` flag."""
 
 
-class Period(NamedTuple):
+class Validity(NamedTuple):
     """A validity period, in UTC."""
 
     begin: datetime
@@ -79,7 +79,7 @@ def create_authority(
     key: ec.EllipticCurvePrivateKey,
     cluster_name: str,
     side: str,
-    period: Period,
+    period: Validity,
     predecessor: Authority | None = None,
 ) -> Authority:
     """Create a CA for one `side` of a cluster. Its `predecessor`, if given, cross-signs it."""
@@ -88,7 +88,7 @@ def create_authority(
     certificate = _signed(key, name, name, key.public_key(), period, _AUTHORITY)
     if predecessor is None:
         return Authority(key, certificate)
-    shorter = Period(period.begin, min(period.end, predecessor.certificate.not_valid_after_utc))
+    shorter = Validity(period.begin, min(period.end, predecessor.certificate.not_valid_after_utc))
     before = predecessor.certificate.subject
     cross_signed = _signed(predecessor.key, before, name, key.public_key(), shorter, _AUTHORITY)
     return Authority(key, certificate, (cross_signed, *predecessor.cross_signed))
@@ -99,7 +99,7 @@ def issue(
     public_key: ec.EllipticCurvePublicKey,
     whom: CertificateSubject,
     hosts: Iterable[str],
-    period: Period,
+    period: Validity,
 ) -> list[x509.Certificate]:
     """Issue a certificate chain for a node or a user. `hosts` are DNS names and IP addresses."""
     names = [x509.UniformResourceIdentifier(whom.uri), *map(_host, hosts)]
@@ -132,7 +132,7 @@ def _signed(
     issuer: x509.Name,
     subject: x509.Name,
     public_key: ec.EllipticCurvePublicKey,
-    period: Period,
+    period: Validity,
     extensions: Iterable[tuple[x509.ExtensionType, bool]],
 ) -> x509.Certificate:
     """Sign a certificate. The serial number is derived from the subject's key, which is unique."""

@@ -35,7 +35,7 @@ from allsource.cli.certs.files import (
 )
 from allsource.cli.certs.issue import (
     Authority,
-    Period,
+    Validity,
     create_authority,
     hosts_in,
     hosts_of,
@@ -149,9 +149,9 @@ def new_key() -> ec.EllipticCurvePrivateKey:
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def period(days: int, now: datetime) -> Period:
+def period(days: int, now: datetime) -> Validity:
     """A validity period that ends `days` from now."""
-    return Period(now - _CLOCKS_DIFFER, now + timedelta(days=days))
+    return Validity(now - _CLOCKS_DIFFER, now + timedelta(days=days))
 
 
 def trust(side: Side, path: Path, authorities: bytes) -> Done:

@@ -40,7 +40,7 @@ class ClusterFault(click.ClickException):
     """The cluster did not reach an expected state. The message includes the last lines of its logs."""
 
 
-class Node(Killable, Protocol):
+class ControlledNode(Killable, Protocol):
     """The operations on a node's process; see `processes.NodeProcess`."""
 
     node_id: str
@@ -92,7 +92,7 @@ class ClusterProcess:
     """The nodes of one config file. An async context manager that kills its own processes on exit."""
 
     def __init__(
-        self, config: Path, *, nodes: dict[str, Node] | None = None, poll_s: float = _POLL_S
+        self, config: Path, *, nodes: dict[str, ControlledNode] | None = None, poll_s: float = _POLL_S
     ) -> None:
         """`nodes`: existing processes to use; by default new ones, which log next to the config file.
         `poll_s`: the polling interval while waiting. The short default adds load, since each response takes
@@ -106,11 +106,11 @@ class ClusterProcess:
         founding = founding_map(self.settings)
         self._map_version = founding.version
         self._replicas = tuple(founding.nodes_of(partition) for partition in range(founding.partitions))
-        self.nodes: dict[str, Node] = nodes if nodes is not None else self._own_nodes()
+        self.nodes: dict[str, ControlledNode] = nodes if nodes is not None else self._own_nodes()
         self._web = web_of(self.settings)
         self._http: aiohttp.ClientSession | None = None
 
-    def _own_nodes(self) -> dict[str, Node]:
+    def _own_nodes(self) -> dict[str, ControlledNode]:
         return {
             node.id: NodeProcess(
                 node.id, node_command(self.config, node.id), output=self._log_path(node.id)

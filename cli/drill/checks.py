@@ -17,9 +17,9 @@ from allsource.cli.drill.history import (
     CONFLICT,
     REJECTED,
     UNKNOWN,
+    Acknowledgement,
     Attempt,
     History,
-    Place,
     Written,
 )
 from allsource.storage.model.deletions import record_of
@@ -158,7 +158,7 @@ def _attempt_against_store(attempt: Attempt, found: Sequence[Sequence[Event]]) -
 
 
 def _event_against_store(
-    attempt: Attempt, written: Written, place: Place | None, events: Sequence[Event]
+    attempt: Attempt, written: Written, place: Acknowledgement | None, events: Sequence[Event]
 ) -> Iterator[Fault]:
     if len(events) > 1:
         yield Fault("duplicated", " and ".join(map(_show, events)))
@@ -174,7 +174,7 @@ def _event_against_store(
             yield Fault(
                 "resurrected", f"{_show(event)}, refused to {attempt.writer}: {attempt.code or 'conflict'}"
             )
-        if place is not None and Place(event.version, event.position) != place:
+        if place is not None and Acknowledgement(event.version, event.position) != place:
             yield Fault("moved", f"{_show(event)} was acknowledged as {place}")
         if event.stream != written.stream or event.data != written.data:
             yield Fault("changed", f"{_show(event)}: {event.data!r} of {event.stream!r}, sent {written}")

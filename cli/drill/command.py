@@ -26,7 +26,7 @@ from allsource.cli.drill.page.document import render
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, PAUSE, STOP, InjectedFault, run_round
-from allsource.cli.drill.timeline import Timeline, watch_leaders
+from allsource.cli.drill.timeline import DrillTimeline, watch_leaders
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
@@ -34,7 +34,7 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import echo_json, note, say
-from allsource.cli.targets import Duration, connect
+from allsource.cli.targets import DurationOption, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
@@ -49,7 +49,7 @@ _STEADY_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
-class _Plan:
+class _DrillOptions:
     """The drill's options."""
 
     fault: InjectedFault
@@ -100,7 +100,7 @@ _OPTIONS = (
     click.option(
         "--within",
         "within_ms",
-        type=Duration(0, unit_s=0.001),
+        type=DurationOption(0, unit_s=0.001),
         metavar="MS",
         help="Fail if a partition accepts no writes for longer than this.",
     ),
@@ -158,11 +158,11 @@ def _drill(
     fault: InjectedFault, *, config: Path | None, as_json: bool, seed: int | None, **options: Any
 ) -> int:
     with found_or_temporary_config(config, running=options["running"]) as file:
-        plan = _Plan(fault, file, seed=secrets.randbits(32) if seed is None else seed, **options)
+        plan = _DrillOptions(fault, file, seed=secrets.randbits(32) if seed is None else seed, **options)
         return _run(plan, as_json=as_json)
 
 
-def _run(plan: _Plan, *, as_json: bool) -> int:
+def _run(plan: _DrillOptions, *, as_json: bool) -> int:
     if plan.running and plan.backend:
         raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
     if plan.page is not None:
@@ -172,7 +172,7 @@ def _run(plan: _Plan, *, as_json: bool) -> int:
     report = Report(
         plan.fault.name, len(settings.nodes), plan.seed, storage, plan.within_ms, remark=plan.remark
     )
-    timeline = Timeline([node.id for node in settings.nodes], settings.partitions)
+    timeline = DrillTimeline([node.id for node in settings.nodes], settings.partitions)
     try:
         _run_on_cluster(plan, report, timeline)
     except BaseException as error:
@@ -184,7 +184,7 @@ def _run(plan: _Plan, *, as_json: bool) -> int:
     return max(_print_report(report, as_json=as_json), 0 if is_saved else 1)
 
 
-def _run_on_cluster(plan: _Plan, report: Report, timeline: Timeline) -> None:
+def _run_on_cluster(plan: _DrillOptions, report: Report, timeline: DrillTimeline) -> None:
     """Run the drill on the running cluster, or on a temporary one that is kept after a failure."""
     if plan.running:
         run_loop(_perform(plan, plan.config, report, timeline))
@@ -200,7 +200,7 @@ def _run_on_cluster(plan: _Plan, report: Report, timeline: Timeline) -> None:
 
 
 def _save_page(
-    plan: _Plan, report: Report, timeline: Timeline, settings: Settings, started: datetime
+    plan: _DrillOptions, report: Report, timeline: DrillTimeline, settings: Settings, started: datetime
 ) -> bool:
     """Write the HTML report, if one is wanted. A failure returns False and does not hide the result."""
     if plan.page is None:
@@ -238,7 +238,7 @@ def _print_report(report: Report, *, as_json: bool) -> int:
     return 0 if report.ok else 1
 
 
-def _feasible(plan: _Plan) -> _Plan:
+def _feasible(plan: _DrillOptions) -> _DrillOptions:
     """Reduce the plan to what the cluster can survive. Raises `UsageError` if no round is possible."""
     settings = load_settings(plan.config)
     spared = losses_survived(settings)
@@ -266,7 +266,7 @@ def _feasible(plan: _Plan) -> _Plan:
     )
 
 
-async def _perform(plan: _Plan, config: Path, report: Report, timeline: Timeline) -> None:
+async def _perform(plan: _DrillOptions, config: Path, report: Report, timeline: DrillTimeline) -> None:
     """Start the cluster and the writers, run the rounds, stop writing, then read back and check. `report`
     and `timeline` are filled on the way, so they keep their content after an error."""
     async with ClusterProcess(config, nodes=_adopted(config) if plan.running else None) as cluster:
@@ -298,7 +298,7 @@ def _adopted(config: Path) -> dict[str, Any]:
 
 
 async def _rounds(
-    plan: _Plan, cluster: ClusterProcess, writers: Writers, report: Report, timeline: Timeline
+    plan: _DrillOptions, cluster: ClusterProcess, writers: Writers, report: Report, timeline: DrillTimeline
 ) -> None:
     random, fault = Random(plan.seed), timeline.recording(plan.fault, writers.now)
     timeline.history = writers.history

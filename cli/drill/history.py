@@ -22,7 +22,7 @@ class Written(NamedTuple):
     data: bytes
 
 
-class Place(NamedTuple):
+class Acknowledgement(NamedTuple):
     """An event's version and position according to its acknowledgement."""
 
     version: int
@@ -41,7 +41,7 @@ class Attempt:
     started: float
     ended: float = 0.0
     outcome: str = UNKNOWN
-    places: tuple[Place, ...] = ()
+    places: tuple[Acknowledgement, ...] = ()
     """Of an acknowledged append: where each event is."""
     actual: int = 0
     """Of a conflict: the version that the owner named."""

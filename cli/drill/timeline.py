@@ -20,7 +20,7 @@ from allsource.storage.concurrency.event_loop import keep_running
 POLL_S = 0.1
 
 
-class Span(NamedTuple):
+class Interval(NamedTuple):
     """A period, and the node that it concerns, if any."""
 
     start: float
@@ -39,7 +39,7 @@ class Injection:
 
 
 @dataclass(slots=True)
-class Timeline:
+class DrillTimeline:
     """The record of a drill, which is valid at any moment of it."""
 
     nodes: Sequence[str]
@@ -71,7 +71,7 @@ class Timeline:
         if not seen or term > seen[-1][1]:
             seen.append((time, term, node))
 
-    def leaders(self, partition: int) -> list[Span]:
+    def leaders(self, partition: int) -> list[Interval]:
         """Who led a partition when. Polling sees a failover late, so the successor of a failed leader is
         dated from the fault; `outages` has the time that it needed."""
         starts: list[tuple[float, str]] = []
@@ -85,15 +85,17 @@ class Timeline:
                 pending = next(injections, None)
             if not starts or starts[-1][1] != node:
                 starts.append((start, node))
-        return [Span(a, b, node) for (a, node), (b, _) in pairwise([*starts, (self.end, "")])]
+        return [Interval(a, b, node) for (a, node), (b, _) in pairwise([*starts, (self.end, "")])]
 
-    def outages(self, partition: int, start: float, end: float) -> list[Span]:
+    def outages(self, partition: int, start: float, end: float) -> list[Interval]:
         """The periods between a partition's acknowledgements, cut to `start..end`."""
         inside = self.history.between(partition, start, end)
-        return [Span(a, b) for a, b in pairwise([start, *inside, end])]
+        return [Interval(a, b) for a, b in pairwise([start, *inside, end])]
 
 
-async def watch_leaders(cluster: ClusterProcess, timeline: Timeline, clock: Callable[[], float]) -> None:
+async def watch_leaders(
+    cluster: ClusterProcess, timeline: DrillTimeline, clock: Callable[[], float]
+) -> None:
     """Record the leaders until cancelled. Each node is polled separately, since a paused one blocks."""
 
     async def watch(node_id: str) -> None:

@@ -24,9 +24,9 @@ from allsource.cli.drill.history import (
     CONFLICT,
     REJECTED,
     UNKNOWN,
+    Acknowledgement,
     Attempt,
     History,
-    Place,
     Written,
 )
 from allsource.cluster.protocol.requests import AppendResult
@@ -82,7 +82,7 @@ class Writers:
         self._tasks: list[asyncio.Task[None]] = []
         self._begun = [-1.0] * partitions
         """When the latest acknowledged write of each partition began."""
-        self._writers: list[_Writer] = []
+        self._writers: list[_DrillWriter] = []
         for partition in range(partitions):
             tag = tag_of(partition, partitions, run)
             self._writers += _writers_of(client, partition, tag, self)
@@ -121,14 +121,14 @@ class Writers:
             await asyncio.sleep(_POLL_S)
         return waiting
 
-    async def _run(self, writer: _Writer) -> None:
+    async def _run(self, writer: _DrillWriter) -> None:
         await asyncio.sleep(self._random.random() * self._pause_s)
         while not self._stopping:
             await writer.write()
             await asyncio.sleep(self._pause_s * self._random.uniform(0.5, 1.5))
 
 
-def _writers_of(client: Appender, partition: int, tag: str, writers: Writers) -> list[_Writer]:
+def _writers_of(client: Appender, partition: int, tag: str, writers: Writers) -> list[_DrillWriter]:
     plain = (f"{tag}-plain-a", f"{tag}-plain-b")
     return [
         _PlainWriter(f"p{partition}-plain", client, partition, plain, writers),
@@ -138,7 +138,7 @@ def _writers_of(client: Appender, partition: int, tag: str, writers: Writers) ->
     ]
 
 
-class _Writer(ABC):
+class _DrillWriter(ABC):
     """One writer. Subclasses choose the next append and update their state from its outcome."""
 
     def __init__(
@@ -186,7 +186,7 @@ class _Writer(ABC):
         return NewEvent("drill.Written", json.dumps(data).encode())
 
 
-class _PlainWriter(_Writer):
+class _PlainWriter(_DrillWriter):
     _turn = 0
 
     def _next(self) -> tuple[list[Part], int | None]:
@@ -204,7 +204,7 @@ class _PlainWriter(_Writer):
         """A plain writer has no version to track."""
 
 
-class _CasWriter(_Writer):
+class _CasWriter(_DrillWriter):
     _version = 0
     """The stream's version as this writer believes."""
 
@@ -218,9 +218,9 @@ class _CasWriter(_Writer):
             self._version = attempt.actual
 
 
-def _places(result: AppendResult) -> Iterator[Place]:
+def _places(result: AppendResult) -> Iterator[Acknowledgement]:
     """Where each event of an append is: the streams follow each other in the order sent."""
     position = count(result.first_position)
     for stream in result.streams:
         for version in range(stream.first_version, stream.last_version + 1):
-            yield Place(version, next(position))
+            yield Acknowledgement(version, next(position))

@@ -55,7 +55,7 @@ _EXAMPLE_STREAM = "hello"
 """The stream of the commands that `launch` suggests, which does not count as real data."""
 
 
-class Step(NamedTuple):
+class OrderStep(NamedTuple):
     """One append in the life of an order."""
 
     delay_s: float
@@ -77,7 +77,7 @@ def ledger_busy_s(elapsed_s: float) -> float:
     return left_s if left_s <= _BUSY_S else 0.0
 
 
-def order_steps(launch: int, count: int, random: Random) -> list[Step]:
+def order_steps(launch: int, count: int, random: Random) -> list[OrderStep]:
     """The life of the order with this `count` in this `launch`. No two launches share an order number."""
     number = launch * 100_000 + count
     stream, warehouse = f"{ORDERS}{number}", random.choice(_WAREHOUSES)
@@ -89,9 +89,9 @@ def order_steps(launch: int, count: int, random: Random) -> list[Step]:
     amount = {"total_cents": total, "currency": FOREIGN_CURRENCY if is_foreign else "EUR"}
     metadata = {"correlation_id": f"order-{number}", "channel": random.choice(("web", "web", "app"))}
 
-    def step(delay_s: float, kind: str, data: dict[str, object], to: str = stream) -> Step:
+    def step(delay_s: float, kind: str, data: dict[str, object], to: str = stream) -> OrderStep:
         event = NewEvent.json(kind, {"order": number, **data}, metadata)
-        return Step(delay_s * random.uniform(0.5, 1.5), to, event)
+        return OrderStep(delay_s * random.uniform(0.5, 1.5), to, event)
 
     items = [
         {"sku": sku, "quantity": n, "price_cents": _PRICES_CENTS[sku]} for sku, n in quantities.items()
@@ -108,7 +108,7 @@ def order_steps(launch: int, count: int, random: Random) -> list[Step]:
             step(0.2, "StockReserved", {"sku": sku, "quantity": n}, stock_stream(warehouse, sku))
             for sku, n in quantities.items()
         ),
-        Step(2, stream, NewEvent("LabelPrinted", _label(number, carrier), encoding=BINARY)),
+        OrderStep(2, stream, NewEvent("LabelPrinted", _label(number, carrier), encoding=BINARY)),
         step(2, "OrderShipped", {"warehouse": warehouse, "carrier": carrier}),
         step(5, "OrderDelivered", {}),
     ]
@@ -183,7 +183,7 @@ async def _run_shop(client: Client, say: Callable[[str], None]) -> None:
         say(f"demo: the shop has taken its {ORDERS_MAX:,} orders; the next launch --demo takes more")
 
 
-async def _fulfil(client: Client, steps: list[Step]) -> None:
+async def _fulfil(client: Client, steps: list[OrderStep]) -> None:
     """Append an order's events. As an application does, it reads the order before it changes it."""
     order = steps[0].stream
     with suppress(NotFound, StreamDeleted, WrongExpectedVersion):  # a user has changed one of the streams

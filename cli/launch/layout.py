@@ -55,25 +55,25 @@ _BY_IMPORTANCE = (
 )
 
 
-class Span(NamedTuple):
+class StyledText(NamedTuple):
     """Text in one style: a rich style name, or none."""
 
     text: str
     style: str = ""
 
 
-Line = list[Span]
+Line = list[StyledText]
 
 
 def lines(overview: Overview, width: int) -> list[Line]:
     """The alarms, the node table and the owner map. Only messages can be longer than `width`."""
-    result: list[Line] = [[Span(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
+    result: list[Line] = [[StyledText(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
     if overview.status is not None and overview.status.open_to_others:
-        result.append([Span(f"INSECURE: {overview.status.open_to_others}", DOUBT)])
+        result.append([StyledText(f"INSECURE: {overview.status.open_to_others}", DOUBT)])
     if overview.status is not None and overview.status.transition:
-        result.append([Span(f"TRANSITIONAL: {overview.status.transition}", DOUBT)])
+        result.append([StyledText(f"TRANSITIONAL: {overview.status.transition}", DOUBT)])
     if overview.status is not None:
-        result += [[Span(f"CLOCK: {warning}", DOUBT)] for warning in overview.status.clock_warnings]
+        result += [[StyledText(f"CLOCK: {warning}", DOUBT)] for warning in overview.status.clock_warnings]
     result += _table([_cells(overview, node) for node in overview.nodes], width)
     result += [_warning(node) for node in overview.nodes if _still_holds(node)]
     if (status := overview.status) is not None:
@@ -81,7 +81,7 @@ def lines(overview: Overview, width: int) -> list[Line]:
     return result
 
 
-def fitting(rows: Sequence[Mapping[str, Span]], width: int) -> list[str]:
+def fitting(rows: Sequence[Mapping[str, StyledText]], width: int) -> list[str]:
     """The columns that fit into `width` characters, in display order.
 
     Empty columns are omitted; node and state are always shown.
@@ -98,21 +98,21 @@ def fitting(rows: Sequence[Mapping[str, Span]], width: int) -> list[str]:
     return [name for name in _SHOWN_IN_ORDER if name in chosen]
 
 
-def _table(rows: Sequence[Mapping[str, Span]], width: int) -> list[Line]:
+def _table(rows: Sequence[Mapping[str, StyledText]], width: int) -> list[Line]:
     columns = fitting(rows, width) if rows else []
     widths = {name: max(len(name), *(len(row[name].text) for row in rows)) for name in columns}
     numeric = {name for name in columns if name not in ("node", "state", "http", "address")}
 
-    def placed(name: str, span: Span) -> Span:
+    def placed(name: str, span: StyledText) -> StyledText:
         text = span.text or "-"
         padded = text.rjust(widths[name]) if name in numeric else text.ljust(widths[name])
-        return Span(padded + " " * _GAP, span.style if span.text else FAINT)
+        return StyledText(padded + " " * _GAP, span.style if span.text else FAINT)
 
-    head = [placed(name, Span(name, HEAD)) for name in columns]
+    head = [placed(name, StyledText(name, HEAD)) for name in columns]
     return [head, *([placed(name, row[name]) for name in columns] for row in rows)]
 
 
-def _cells(overview: Overview, node: NodeSample) -> dict[str, Span]:
+def _cells(overview: Overview, node: NodeSample) -> dict[str, StyledText]:
     status = overview.status
     state = _state(overview, node)
     leads = node.status.owned_by(node.id) if node.status is not None else []
@@ -121,54 +121,58 @@ def _cells(overview: Overview, node: NodeSample) -> dict[str, Span]:
     behind = overview.behind(node)
     copies = str(holds) if node.id not in overview.missing() else f"{holds} off"
     return {
-        "node": Span(node.id, HEAD),
+        "node": StyledText(node.id, HEAD),
         "state": state,
-        "pid": Span(str(node.pid) if node.pid is not None else ""),
-        "leads": Span(str(len(leads)) if node.status is not None else ""),
-        "copies": Span(copies if status is not None else "", BAD if copies.endswith("off") else ""),
-        "events/s": Span(
+        "pid": StyledText(str(node.pid) if node.pid is not None else ""),
+        "leads": StyledText(str(len(leads)) if node.status is not None else ""),
+        "copies": StyledText(copies if status is not None else "", BAD if copies.endswith("off") else ""),
+        "events/s": StyledText(
             show_rate(sum(overview.rates.get(p, 0.0) for p in owned)) if overview.rates else ""
         ),
-        "behind": Span("" if behind is None else str(behind)),
-        "uptime": Span("" if node.uptime_s is None else duration(node.uptime_s)),
-        "used": Span("" if node.disk_used is None else size(node.disk_used)),
-        "free": Span("" if node.disk_free is None else size(node.disk_free)),
-        "http": Span(node.http.partition("://")[2]),
-        "address": Span(node.address),
-        "starts": Span("" if node.state is ChildState.UNLAUNCHED else str(node.starts)),
+        "behind": StyledText("" if behind is None else str(behind)),
+        "uptime": StyledText("" if node.uptime_s is None else duration(node.uptime_s)),
+        "used": StyledText("" if node.disk_used is None else size(node.disk_used)),
+        "free": StyledText("" if node.disk_free is None else size(node.disk_free)),
+        "http": StyledText(node.http.partition("://")[2]),
+        "address": StyledText(node.address),
+        "starts": StyledText("" if node.state is ChildState.UNLAUNCHED else str(node.starts)),
     }
 
 
-def _state(overview: Overview, node: NodeSample) -> Span:
+def _state(overview: Overview, node: NodeSample) -> StyledText:
     """A node's state in a word or two."""
     if node.status is not None:
         word = "ready" if node.is_ready else "running"
         if node.by_hand:
             word += " (by hand)"
         if (verdict := overview.verdict(node.id)) not in ("", UP):
-            return Span(f"{word}, {verdict} to others", DOUBT)
+            return StyledText(f"{word}, {verdict} to others", DOUBT)
         about = [status for status in _node_statuses(overview) if status.id == node.id]
         if any(report.damaged for report in about):
-            return Span(f"{word}, damaged", DOUBT)
+            return StyledText(f"{word}, damaged", DOUBT)
         if any(report.yields for report in about):
-            return Span(f"{word}, disk nearly full", DOUBT)
+            return StyledText(f"{word}, disk nearly full", DOUBT)
         if (membership := overview.membership(node.id)) != "member":
-            return Span(f"{word}, {membership or 'asks to join'}", DOUBT)
-        return Span(word, GOOD if node.is_ready else DOUBT)
+            return StyledText(f"{word}, {membership or 'asks to join'}", DOUBT)
+        return StyledText(word, GOOD if node.is_ready else DOUBT)
     if node.state is ChildState.UNLAUNCHED:
         verdict = overview.verdict(node.id)
-        return Span("silent, up to others", DOUBT) if verdict == UP else Span(verdict or "silent", BAD)
+        return (
+            StyledText("silent, up to others", DOUBT)
+            if verdict == UP
+            else StyledText(verdict or "silent", BAD)
+        )
     if node.given_up:
-        return Span("given up", BAD)
+        return StyledText("given up", BAD)
     if node.exit_signal:
-        return Span("killed" if node.state is ChildState.ENDED else "killed, restarting", BAD)
+        return StyledText("killed" if node.state is ChildState.ENDED else "killed, restarting", BAD)
     if node.state is ChildState.WAITING:
-        return Span("restarting", DOUBT)
+        return StyledText("restarting", DOUBT)
     if node.state is ChildState.ENDED:
-        return Span("ended", BAD)
+        return StyledText("ended", BAD)
     if node.state is ChildState.STARTING:
-        return Span("starting", DOUBT)
-    return Span("silent", BAD)  # the process exists but does not respond
+        return StyledText("starting", DOUBT)
+    return StyledText("silent", BAD)  # the process exists but does not respond
 
 
 def _node_statuses(overview: Overview) -> tuple[NodeView, ...]:
@@ -184,8 +188,8 @@ def _still_holds(node: NodeSample) -> bool:
 
 def _warning(node: NodeSample) -> Line:
     return [
-        Span(f"{node.id}: ", HEAD),
-        Span(brief(node.warning, node.id), DOUBT if node.status is not None else BAD),
+        StyledText(f"{node.id}: ", HEAD),
+        StyledText(brief(node.warning, node.id), DOUBT if node.status is not None else BAD),
     ]
 
 
@@ -209,8 +213,11 @@ def _map(overview: Overview, status: ClusterStatus, width: int) -> list[Line]:
     if status.moves:
         legend += f"; {len(status.moves)} moving, {pluralize(status.lacking, 'entry', 'entries')} missing"
     total = f", {show_rate(sum(overview.rates.values()))} events/s" if overview.rates else ""
-    head = [Span(f"owners by partition{legend}", HEAD), Span(total, FAINT)]
+    head = [StyledText(f"owners by partition{legend}", HEAD), StyledText(total, FAINT)]
     return [
         head,
-        *([Span(line, DOUBT if "!" in line or " -" in line else "")] for line in owner_map(marked, width)),
+        *(
+            [StyledText(line, DOUBT if "!" in line or " -" in line else "")]
+            for line in owner_map(marked, width)
+        ),
     ]

@@ -16,7 +16,7 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
 from allsource.cli.members.progress import (
-    Progress,
+    ChangeProgress,
     TimeEstimate,
     is_empty,
     listening,
@@ -175,7 +175,7 @@ def status(config: Path, watching: bool, as_json: bool, check: bool) -> int:
     return 0
 
 
-async def _status(settings: Settings, *, watching: bool, as_json: bool) -> Progress:
+async def _status(settings: Settings, *, watching: bool, as_json: bool) -> ChangeProgress:
     async with ClusterApi(settings) as api:
         newest = await api.map()
         if watching:
@@ -372,7 +372,7 @@ async def _wait(change: _Change, version: int) -> None:
     if "node" in change.request:  # the transitions of other members are not this command's
         joining, leaving = (nodes & {change.request["node"]} for nodes in (joining, leaving))
 
-    def check(now: Progress) -> None:
+    def check(now: ChangeProgress) -> None:
         members = {node.id for node in now.newest.nodes}
         if undone := sorted((joining - members) | (leaving & members)):
             raise click.ClickException(
@@ -391,7 +391,11 @@ async def _wait(change: _Change, version: int) -> None:
 
 
 async def watch(
-    api: ClusterApi, version: int, *, until_done: bool, check: Callable[[Progress], None] = lambda _: None
+    api: ClusterApi,
+    version: int,
+    *,
+    until_done: bool,
+    check: Callable[[ChangeProgress], None] = lambda _: None,
 ) -> None:
     """Show the progress toward this version of the map or a newer one, until done or indefinitely. `check`
     may raise before a result is shown as done."""
@@ -413,7 +417,7 @@ async def watch(
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def show(now: Progress) -> None:
+def show(now: ChangeProgress) -> None:
     """Print the current member status."""
     say(head(now))
     echo_table("", MEMBER_COLUMNS, member_rows(now))
@@ -425,7 +429,7 @@ def show(now: Progress) -> None:
         say(progress_line(now, None))
 
 
-def _lines(now: Progress, left_s: float | None) -> list[str]:
+def _lines(now: ChangeProgress, left_s: float | None) -> list[str]:
     rows = move_rows(now)
     moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
@@ -453,7 +457,7 @@ class _Screen:
         if self._live is not None:
             self._live.stop()
 
-    def show(self, now: Progress, left_s: float | None) -> None:
+    def show(self, now: ChangeProgress, left_s: float | None) -> None:
         """Update the display, or print a line if the progress has changed."""
         self._show(_lines(now, left_s), progress_line(now, left_s), is_last=now.is_done)
 

@@ -13,7 +13,7 @@ from allsource.cluster.membership.status import NodeView, PartitionView
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class ChangeProgress:
     """A snapshot of the cluster's progress."""
 
     newest: ClusterStatus
@@ -73,14 +73,14 @@ class Progress:
         )
 
 
-def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> Progress | None:
+def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> ChangeProgress | None:
     """Merge the statuses. Returns None while no node knows this version of the map."""
     newest = merge_statuses(statuses)
     if newest is None or newest.map_version < version:
         return None
     answered = {status.node: status for status in statuses}
     members = [node.id for node in newest.nodes]
-    return Progress(
+    return ChangeProgress(
         newest,
         tuple(
             node for node in members if node in answered and answered[node].map_version < newest.map_version

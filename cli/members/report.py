@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import click
 
 from allsource.cli.control.status import ClusterStatus
-from allsource.cli.members.progress import Progress, listening
+from allsource.cli.members.progress import ChangeProgress, listening
 from allsource.cli.numbers import describe_partitions, duration, size
 from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
@@ -150,7 +150,7 @@ def elsewhere(cluster: ClusterMap, statuses: Sequence[ClusterStatus]) -> list[st
     ]
 
 
-def head(now: Progress) -> str:
+def head(now: ChangeProgress) -> str:
     """A one-line summary of the cluster."""
     one = now.newest
     changes = "healthy" if now.is_done else "changes are in progress"
@@ -159,7 +159,7 @@ def head(now: Progress) -> str:
     return f"{who}; {'; '.join(problems(now)) or changes}"
 
 
-def problems(now: Progress) -> list[str]:
+def problems(now: ChangeProgress) -> list[str]:
     """The problems that need attention, worst first."""
     nodes = now.newest.nodes
     return [
@@ -170,7 +170,7 @@ def problems(now: Progress) -> list[str]:
     ]
 
 
-def _outages(now: Progress) -> list[str]:
+def _outages(now: ChangeProgress) -> list[str]:
     """The problems that keep partitions from accepting writes."""
     ownerless, full = now.newest.ownerless(), set(now.nearly_full)
     rejecting = [part.partition for part in now.newest.partitions if full.issuperset(part.replicas)]
@@ -190,7 +190,7 @@ class Degraded(click.ClickException):
     exit_code = 3
 
 
-def check_health(now: Progress) -> None:
+def check_health(now: ChangeProgress) -> None:
     """The test of `--check`. Raises `ClickException` if a partition accepts no writes, else `Degraded` if
     there is any other problem. A membership change in progress is no problem."""
     if descriptions := problems(now):
@@ -198,7 +198,7 @@ def check_health(now: Progress) -> None:
         raise kind(f"the cluster is not healthy: {'; '.join(descriptions)}")
 
 
-def member_rows(now: Progress) -> list[list[str]]:
+def member_rows(now: ChangeProgress) -> list[list[str]]:
     """A row for each member."""
     return [
         [
@@ -215,7 +215,7 @@ def member_rows(now: Progress) -> list[list[str]]:
     ]
 
 
-def move_rows(now: Progress) -> list[list[str]]:
+def move_rows(now: ChangeProgress) -> list[list[str]]:
     """A row for each partition whose replicas are moving."""
     return [
         [str(move.partition), " ".join(move.voters), " ".join(move.wanted), _missing(move)]
@@ -231,7 +231,7 @@ def _missing(move: MoveView) -> str:
     return ", ".join(cells) or "-"
 
 
-def missing_replicas(now: Progress) -> list[str]:
+def missing_replicas(now: ChangeProgress) -> list[str]:
     """Describe the partitions that lack replicas, with a line for each node that is down."""
     lines = []
     for node in now.newest.nodes:
@@ -254,7 +254,7 @@ def missing_replicas(now: Progress) -> list[str]:
     return lines
 
 
-def progress_line(now: Progress, left_s: float | None) -> str:
+def progress_line(now: ChangeProgress, left_s: float | None) -> str:
     """A one-line summary of a change's progress."""
     if now.is_done:
         if remaining := problems(now):
@@ -282,7 +282,7 @@ def progress_line(now: Progress, left_s: float | None) -> str:
     return "; ".join(text) or "nearly done"
 
 
-def status_json(now: Progress) -> dict[str, Any]:
+def status_json(now: ChangeProgress) -> dict[str, Any]:
     """The member status as JSON."""
     one = now.newest
     return {

@@ -16,24 +16,24 @@ FORMAT_HEADER = "X-Allsource-Log-Format"
 """The HTTP header with the format of a node that asks to join. 0.2 rejects unknown body fields."""
 
 
-class Report(NamedTuple):
+class FormatReport(NamedTuple):
     """The newest log format that a data directory's process could read in one of its starts."""
 
     incarnation: int
     log_format: int
 
 
-Reports = Mapping[str, Report]
+Reports = Mapping[str, FormatReport]
 """By replica id."""
 
 
-def read_reports(value: Any) -> dict[str, Report]:
+def read_reports(value: Any) -> dict[str, FormatReport]:
     """Decode untrusted reports. Anything else is ignored, and so counts as not reported."""
     found = {}
     for replica_id, report in value.items() if type(value) is dict else ():
         match replica_id, report:
             case str(), [int(incarnation), int(log_format), *_]:
-                found[replica_id] = Report(incarnation, log_format)
+                found[replica_id] = FormatReport(incarnation, log_format)
     return found
 
 

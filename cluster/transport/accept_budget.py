@@ -33,7 +33,7 @@ class AcceptBudget:
     def call(self, cost: int, run: Callable[[], object]) -> None:
         """Call `run` now, or queue it for a later iteration. If `run` returns False, it had
         nothing left to do and costs nothing."""
-        self._scheduler.add(_Job(self._scheduler, cost, run))
+        self._scheduler.add(_CostedCall(self._scheduler, cost, run))
 
     def turn(self, cost: int) -> asyncio.Future[None]:
         """A future that completes when work of this cost may start. Completing or cancelling it earlier
@@ -50,7 +50,7 @@ class AcceptBudget:
         return mine
 
 
-class _Job:
+class _CostedCall:
     """One call and its cost (`time_slices.Worker`)."""
 
     def __init__(self, scheduler: TimeSlices, cost: int, run: Callable[[], object]) -> None:

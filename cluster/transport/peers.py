@@ -36,7 +36,7 @@ from allsource.cluster.transport.link import (
 OUTGOING_BYTES_MAX = 64 << 20
 
 
-class Listener(Protocol):
+class PeerObserver(Protocol):
     """The receiver of peer connection events."""
 
     def connected(self, peer: str, welcome: Welcome) -> None:
@@ -61,7 +61,7 @@ class PeerLinks:
         self,
         addresses: Mapping[str, tuple[str, int]],
         config: DiallerConfig,
-        listener: Listener,
+        listener: PeerObserver,
         jitter: Callable[[], float],
         *,
         outgoing_bytes_max: int = OUTGOING_BYTES_MAX,

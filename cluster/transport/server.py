@@ -1,8 +1,8 @@
 """The server on a node's native port, where peers and clients connect and authenticate.
 
-`Server` listens and tracks the connections. Each `ServerConnection` passes what it receives to a `Handler`,
-which may respond at any later time. A connection that violates the protocol or reads too slowly harms only
-itself:
+`Server` listens and tracks the connections. Each `ServerConnection` passes what it receives to a
+`FrameHandler`, which may respond at any later time. A connection that violates the protocol or reads too
+slowly harms only itself:
 
 * Requests are decoded and dispatched in batches, round-robin over the connections, within a budget per
   loop iteration (`request_inbox`, `time_slices`).
@@ -40,7 +40,7 @@ from allsource.cluster.protocol.kinds import DATA, PEER, Channel
 from allsource.cluster.protocol.node_session import ServerSession
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.listener import Encryption, Listener, PendingHandshake
-from allsource.cluster.transport.server_connection import Handler, ServerConnection
+from allsource.cluster.transport.server_connection import FrameHandler, ServerConnection
 from allsource.storage.model.errors import AllsourceError
 
 OUTGOING_BYTES_MAX = 64 << 20
@@ -154,7 +154,7 @@ class Server:
 
     def __init__(
         self,
-        handler: Handler,
+        handler: FrameHandler,
         acceptor: AcceptorConfig,
         host: str,
         port: int,

@@ -1,7 +1,7 @@
 """The accepting side of one connection: it queues requests, and sends responses with backpressure.
 
-`Handler` is the node's interface for what arrives, and `Host` is what the connection needs from its server.
-`server` describes the limits on each caller.
+`FrameHandler` is the node's interface for what arrives, and `ConnectionHost` is what the connection needs
+from its server. `server` describes the limits on each caller.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ DRAIN_POLL_S = 0.1
 _PAGES = frozenset((StreamPage, PartitionPage, TagPage))
 
 
-class Handler(Protocol):
+class FrameHandler(Protocol):
     """The node's handler of requests and consensus messages."""
 
     def requests(self, caller: RequestInbox, batch: Batch, waited_ms: int, forwarded: bool) -> None:
@@ -70,10 +70,10 @@ class Handler(Protocol):
         ...
 
 
-class Host(Protocol):
+class ConnectionHost(Protocol):
     """What a connection needs of its server."""
 
-    handler: Handler
+    handler: FrameHandler
     acceptor: AcceptorConfig
     scheduler: TimeSlices
     shares: FairShares
@@ -103,7 +103,9 @@ class Host(Protocol):
 class ServerConnection(Connection[ServerEvent]):
     """The accepting side of one connection."""
 
-    def __init__(self, server: Host, loop: asyncio.AbstractEventLoop, session: ServerSession) -> None:
+    def __init__(
+        self, server: ConnectionHost, loop: asyncio.AbstractEventLoop, session: ServerSession
+    ) -> None:
         super().__init__(loop, session)
         self._session = session
         self._server = server
@@ -156,7 +158,7 @@ class ServerConnection(Connection[ServerEvent]):
         """Whether the caller is reading its responses. If not, work that may produce a large response
         should wait.
 
-        `Handler.on_drain` is called when the caller reads again, or when the connection ends.
+        `FrameHandler.on_drain` is called when the caller reads again, or when the connection ends.
         """
         if self.closing:
             return True

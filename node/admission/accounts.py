@@ -23,7 +23,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.node.admission.redaction import Reply
-from allsource.node.admission.users import NO_LIMITS, LimitName, Limits, User
+from allsource.node.admission.users import NO_LIMITS, LimitName, User, UserLimits
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from allsource.storage.model.printable import pluralize
 
@@ -49,7 +49,7 @@ class Accounts:
         self._accounts: dict[str, _Account] = {}
         self._of_connection: dict[Hashable, str] = {}
 
-    def limits_of(self, name: str) -> Limits:
+    def limits_of(self, name: str) -> UserLimits:
         """The user's current limits."""
         user = self._user_of(name)
         return NO_LIMITS if user is None else user.limits
@@ -144,7 +144,7 @@ class _Account:
         self.rates: dict[LimitName, TokenBucket] = {}
         self._limits = NO_LIMITS
 
-    def apply_limits(self, limits: Limits, now_us: int) -> None:
+    def apply_limits(self, limits: UserLimits, now_us: int) -> None:
         """Apply these limits. A limit that changed starts without debt."""
         if limits is self._limits:
             return

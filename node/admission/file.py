@@ -38,7 +38,7 @@ from allsource.config.document import (
 from allsource.config.text_file import has_typographic_quotes, padding_of
 from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
-from allsource.node.admission.users import LIMIT_KINDS, Limits, User, Users
+from allsource.node.admission.users import LIMIT_KINDS, User, UserLimits, Users
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
 
@@ -80,7 +80,7 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
     if len(text) > BYTES_MAX:
         faults.append(Fault(0, "", f"has {len(text)} characters; allowed: {BYTES_MAX}"))
         return Users()
-    reader = _Reader(faults)
+    reader = _UsersReader(faults)
     top = read_item(text, faults, "users")
     if isinstance(top, Text) and top.text is None:
         return Users()
@@ -92,7 +92,7 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
     return Users([reader.user(item, f"users[{i}]") for i, item in enumerate(reader.items(top, "users"))])
 
 
-class _Reader:
+class _UsersReader:
     """Reads one users file. After an error it continues with an empty value."""
 
     def __init__(self, faults: list[Fault]) -> None:
@@ -226,7 +226,7 @@ class _Reader:
             self._faults.append(Fault(listed.line, key, message))
         return tuple(patterns)
 
-    def _limits(self, item: Item | None, key: str) -> Limits:
+    def _limits(self, item: Item | None, key: str) -> UserLimits:
         limits: dict[str, int] = {}
         keys = self._keys(item, key, tuple(LIMIT_KINDS)) if item is not None else None
         for name, entry in keys.values.items() if keys is not None else ():
@@ -235,7 +235,7 @@ class _Reader:
                     limits[name] = kind.parse(_text(entry))
                 except ValueError:
                     self._fault(entry, f"{key}.{name}", kind.allowed)
-        return Limits(**limits)
+        return UserLimits(**limits)
 
     def _fault(self, item: Item, key: str, allowed: str) -> None:
         if len(self._faults) < FAULTS_MAX:

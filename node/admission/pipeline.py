@@ -40,7 +40,7 @@ from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.partition import DELETIONS
 
 
-class Service(Protocol):
+class PortService(Protocol):
     """What a port needs from the node."""
 
     @property
@@ -74,7 +74,7 @@ class Admission:
 
     def submit(
         self,
-        service: Service,
+        service: PortService,
         user: User,
         origin: str,
         request: Request,
@@ -120,7 +120,7 @@ class Admission:
 class UserAdmission:
     """Submits the requests of one caller that waits in a task."""
 
-    def __init__(self, admission: Admission, service: Service, user: User, origin: str = "") -> None:
+    def __init__(self, admission: Admission, service: PortService, user: User, origin: str = "") -> None:
         self._admission = admission
         self._service = service
         self._user = user

@@ -8,13 +8,13 @@ from functools import cached_property
 from typing import Literal, NamedTuple
 
 from allsource.cluster.protocol.user_proof import CERTIFICATE, digest_of
-from allsource.config.values import KIB, TIB, Count, Kind, Size
+from allsource.config.values import KIB, TIB, Count, Size, ValueKind
 from allsource.node.admission.grants import Grant, Rights, Role
 
 LimitName = Literal["connections", "inflight", "bytes_per_s", "events_per_s", "tag_bytes"]
 
 
-class Limits(NamedTuple):
+class UserLimits(NamedTuple):
     """A user's limits on each node. None means unlimited."""
 
     connections: int | None = None
@@ -28,9 +28,9 @@ class Limits(NamedTuple):
     """Bytes stored under one tag, across the whole cluster."""
 
 
-NO_LIMITS = Limits()
+NO_LIMITS = UserLimits()
 
-LIMIT_KINDS: Mapping[str, Kind] = {
+LIMIT_KINDS: Mapping[str, ValueKind] = {
     "connections": Count(1, 100_000),
     "inflight": Count(1, 100_000),
     "bytes_per_s": Size(KIB, TIB),
@@ -50,7 +50,7 @@ class User:
     certificate: bool = False
     """Whether a client certificate with this name authenticates as the user."""
     grants: tuple[Grant, ...] = ()
-    limits: Limits = NO_LIMITS
+    limits: UserLimits = NO_LIMITS
     is_superuser: bool = False
     """The caller presented the client secret or the cluster secret, and may make any request."""
 

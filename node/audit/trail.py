@@ -72,7 +72,7 @@ EVERY_S = 30.0
 """The time after which one more record is allowed."""
 
 
-class Record(NamedTuple):
+class AuditRecord(NamedTuple):
     """An audit event to be stored. `fields` holds the fields besides node and time, after `fitting`."""
 
     kind: str
@@ -130,8 +130,8 @@ class AuditTrail:
         self._limiters = {
             (kind, deletes): record_limiter(steady_us()) for kind in KINDS for deletes in (False, True)
         }
-        self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
-        self._deletions: asyncio.Queue[Record] = asyncio.Queue(DELETIONS_WAITING_MAX)
+        self._waiting: asyncio.Queue[AuditRecord] = asyncio.Queue(WAITING_MAX)
+        self._deletions: asyncio.Queue[AuditRecord] = asyncio.Queue(DELETIONS_WAITING_MAX)
         self._missing = 0
         """Dropped records that no queued record reports yet."""
         self._unreported = 0
@@ -142,7 +142,7 @@ class AuditTrail:
     def take(self, kind: str, fields: Mapping[str, object]) -> None:
         """Queue a record, or drop it if it exceeds a limit. Never blocks or raises."""
         self._unreported += 1
-        record = Record(kind, self._node_id, self._wall_us(), fitting(fields), self._missing)
+        record = AuditRecord(kind, self._node_id, self._wall_us(), fitting(fields), self._missing)
         is_unlimited = kind == DONE and record.is_deletion
         queue = self._deletions if is_unlimited else self._waiting
         limiter = self._limiters[kind, record.is_deletion]
@@ -189,7 +189,7 @@ class AuditTrail:
 
     # -- the task
 
-    async def _store_forever(self, queue: asyncio.Queue[Record], at_once: int) -> None:
+    async def _store_forever(self, queue: asyncio.Queue[AuditRecord], at_once: int) -> None:
         while True:
             records = [await queue.get()]
             while len(records) < at_once and not queue.empty():
@@ -207,7 +207,7 @@ class AuditTrail:
                 for _ in records:
                     queue.task_done()
 
-    async def _are_stored(self, records: Sequence[Record]) -> bool:
+    async def _are_stored(self, records: Sequence[AuditRecord]) -> bool:
         """Store records, retrying without limit. Returns False if they are rejected permanently."""
         chunks = pack_events([record.event() for record in records], compress=False)
         request = AppendRequest((AppendPart(AUDIT_STREAM, ANY, chunks),))

@@ -17,7 +17,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
-from allsource.cluster.protocol.log_formats import Report, Reports, read_reports
+from allsource.cluster.protocol.log_formats import FormatReport, Reports, read_reports
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.replica.exit import ending_on_failure
@@ -40,7 +40,7 @@ class MemberFormats:
         self._log = log
         self._me = me = store.identity
         self._known = read_reports(msgspec.json.decode(store.get_meta(_KEY) or b"{}"))
-        self._known[me.replica_id] = Report(me.incarnation, FORMAT_WITH_DELETIONS)
+        self._known[me.replica_id] = FormatReport(me.incarnation, FORMAT_WITH_DELETIONS)
         self._had_deletions = store.has_deletions
 
     def deletion_refusal(self) -> UpgradeRequired | None:
@@ -128,8 +128,8 @@ class MemberFormats:
             raise UpgradeRequired(_too_old(node), nodes=[node])
 
 
-def _own_report(start: Start, reports: Reports) -> Report:
-    return reports.get(start.replica_id, Report(start.incarnation, FORMAT))
+def _own_report(start: Start, reports: Reports) -> FormatReport:
+    return reports.get(start.replica_id, FormatReport(start.incarnation, FORMAT))
 
 
 def _too_old(node: str) -> str:

@@ -29,7 +29,7 @@ _STRUCTS = "allsource.node.compiled.structs"
 def lowered(module: str, source: str) -> str:
     """The text to compile for this module. `source` must be formatted by ruff. Raises `ValueError` for a
     construct that has to be rewritten."""
-    tree, lines = ast.parse(source), _Lines(source)
+    tree, lines = ast.parse(source), _ModuleText(source)
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             _check_handlers(f"{module}.{node.name}", node)
@@ -61,7 +61,7 @@ def _check_handlers(name: str, function: ast.AST) -> None:
                 )
 
 
-def _lower_class(name: str, cls: ast.ClassDef, lines: _Lines) -> None:
+def _lower_class(name: str, cls: ast.ClassDef, lines: _ModuleText) -> None:
     bases = [ast.unparse(base) for base in cls.bases]
     fields = [statement for statement in cls.body if isinstance(statement, ast.AnnAssign)]
     options = [ast.unparse(keyword) for keyword in cls.keywords]
@@ -87,7 +87,7 @@ def _lower_class(name: str, cls: ast.ClassDef, lines: _Lines) -> None:
                 lines.replace(statement, "pass")
 
 
-def _lower_struct(cls: ast.ClassDef, fields: list[ast.AnnAssign], lines: _Lines) -> None:
+def _lower_struct(cls: ast.ClassDef, fields: list[ast.AnnAssign], lines: _ModuleText) -> None:
     names, types, parameters, assignments = [], [], [], []
     for field in fields:
         name, type_ = ast.unparse(field.target), ast.unparse(field.annotation)
@@ -112,7 +112,7 @@ def _lower_struct(cls: ast.ClassDef, fields: list[ast.AnnAssign], lines: _Lines)
         lines.put_above(cls, "@mypyc_attr(acyclic=True)")
 
 
-class _Lines:
+class _ModuleText:
     """A module's text, edited without moving any line. Added lines replace empty ones."""
 
     def __init__(self, source: str) -> None:

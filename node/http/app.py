@@ -15,9 +15,9 @@ from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
-from allsource.node.checkpoints import Checkpoints, Scavenging
+from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.http.about import ApiRoutes, NodeRoutes
-from allsource.node.http.backups import BackupRoutes, Backups
+from allsource.node.http.backups import BackupRoutes, BackupSource
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import CheckpointRoutes
 from allsource.node.http.cluster import ActivityRoutes, MembershipRoutes, OldNodeCheck
@@ -41,14 +41,14 @@ from allsource.node.http.openapi.document import PATH as OPENAPI
 from allsource.node.http.operations import handlers_of, operation_of, route_of
 from allsource.node.http.proxies import Proxies
 from allsource.node.http.queries import check_query
-from allsource.node.http.reads import Reads
+from allsource.node.http.reads import ReadRoutes
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
 from allsource.node.http.retention import RetentionRoutes
 from allsource.node.http.scavenge import ScavengeRoutes
-from allsource.node.http.subscriptions.feed import Service
+from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
-from allsource.node.http.writes import Writes
+from allsource.node.http.writes import WriteRoutes
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.node.reconcile.controller import Controller
@@ -76,7 +76,7 @@ class Console(Protocol):
 
 
 def make_app(
-    service: Service,
+    service: FeedService,
     *,
     limits: Limits,
     metrics_render: Callable[[], tuple[bytes, str]],
@@ -98,9 +98,9 @@ def make_app(
     counts_plain: bool = False,
     retention: Callable[[], Retention | None] = lambda: None,
     peers: PeerRequests | None = None,
-    scavenging: Scavenging | None = None,
+    scavenging: ScavengeControl | None = None,
     check_old_node: OldNodeCheck | None = None,
-    backups: Backups | None = None,
+    backups: BackupSource | None = None,
     activity: Callable[[], ActivityRecorder | None] = lambda: None,
     console: Console | None = None,
 ) -> web.Application:
@@ -140,8 +140,8 @@ def make_app(
     app.on_shutdown.append(subscriptions.close)
     shared = service, limits, partitions, admission
     routes: list[object] = [
-        Writes(*shared),
-        Reads(*shared),
+        WriteRoutes(*shared),
+        ReadRoutes(*shared),
         subscriptions,
         GroupRoutes(*shared),
         RetentionRoutes(*shared, audit, retention, peers),

@@ -53,7 +53,7 @@ class BackupDone(msgspec.Struct, forbid_unknown_fields=True):
     age_s: Annotated[float, msgspec.Meta(ge=0, le=1e9, description="The seconds since its cut.")]
 
 
-class Backups(Protocol):
+class BackupSource(Protocol):
     """What these routes need from the node; `node.backups` implements it."""
 
     async def commit_indexes(self, *, hold: bool) -> dict[str, Any]: ...
@@ -70,7 +70,7 @@ _INDEX = {"type": "integer", "minimum": 1, "maximum": VERSION_MAX, "default": 1}
 class BackupRoutes:
     """The handlers."""
 
-    backups: Backups
+    backups: BackupSource
     secrets: Sequence[str]
     partitions: int
     audit: Audit

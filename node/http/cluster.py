@@ -74,25 +74,25 @@ class Newcomer(ListedMember, forbid_unknown_fields=True, kw_only=True):
     replication_factor: _Factor
 
 
-class _Change(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+class _ChangeBody(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     map_version: _Version
 
 
-class ApplyMembers(_Change, forbid_unknown_fields=True, kw_only=True):
+class ApplyMembers(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     """The complete list of target members."""
 
     members: list[ListedMember]
     replication_factor: _Factor
 
 
-class RemoveMember(_Change, forbid_unknown_fields=True, kw_only=True):
+class RemoveMember(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     """The member to remove."""
 
     node: str
     dead: Annotated[bool, msgspec.Meta(description="The member is down: remove it immediately.")] = False
 
 
-class ReplaceMember(_Change, forbid_unknown_fields=True, kw_only=True):
+class ReplaceMember(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     """The member whose data directory is permanently lost."""
 
     node: str

@@ -30,14 +30,14 @@ from allsource.storage.model.json_text import json_of
 def one_stream(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
     """The body of an append to one stream. With `value_bytes_max`, data and metadata may be msgpack values
     of up to that size, which are stored as JSON."""
-    reader = _Reader(body, events_max, value_bytes_max)
+    reader = _BodyReader(body, events_max, value_bytes_max)
     fields = {"expected_version": reader.scalar, "events": reader.events}
     return AppendDraft([StreamDraft(**reader.whole(lambda: reader.fields(fields, "")))])
 
 
 def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
     """The body of an append to several streams."""
-    reader = _Reader(body, events_max, value_bytes_max)
+    reader = _BodyReader(body, events_max, value_bytes_max)
     known = {
         "streams": reader.streams,
         "expected_tag": reader.scalar,
@@ -50,7 +50,7 @@ def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> A
 _Read = Callable[[str], Any]
 
 
-class _Reader:
+class _BodyReader:
     """Reads one body. Each method reads what it is named after; `where` is the location for errors."""
 
     def __init__(self, body: bytes, events_max: int, value_bytes_max: int = 0) -> None:

@@ -114,7 +114,7 @@ def _from(what: str) -> Parameter:
     )
 
 
-class Reads(ServiceRoutes):
+class ReadRoutes(ServiceRoutes):
     """The handlers."""
 
     @Operation(

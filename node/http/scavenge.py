@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from allsource.node.checkpoints import Scavenging
+from allsource.node.checkpoints import ScavengeControl
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import audited, caller_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Returns
@@ -47,7 +47,7 @@ class ScavengeReport(TypedDict):
 class ScavengeRoutes:
     """The handlers."""
 
-    scavenging: Scavenging
+    scavenging: ScavengeControl
     audit: Audit
 
     @Operation(

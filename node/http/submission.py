@@ -20,7 +20,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.config.schema import Limits
-from allsource.node.admission.pipeline import Admission, Service, UserAdmission
+from allsource.node.admission.pipeline import Admission, PortService, UserAdmission
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query
@@ -39,7 +39,7 @@ _R = TypeVar("_R", AppendResult, StreamPage, PartitionPage, TagPage, MarkState, 
 class ServiceRoutes:
     """The base of the routes that call the service. `partitions` is the cluster's number of partitions."""
 
-    service: Service
+    service: PortService
     limits: Limits
     partitions: int
     admission: Admission

@@ -118,7 +118,7 @@ def _removed(position: int) -> dict[int, Returns]:
     return {200: Returns("The deletion is committed.", shapes.Removed, example)}
 
 
-class Writes(ServiceRoutes):
+class WriteRoutes(ServiceRoutes):
     """The handlers."""
 
     @Operation(

@@ -64,7 +64,7 @@ _MERGED_US = 5_000_000
 """Limits that begin within this time share one record."""
 
 
-class _Stored(NamedTuple):
+class _DurableState(NamedTuple):
     """What survives a restart, besides each partition's progress. It exists once scavenging has started."""
 
     purged_s: int = 0
@@ -204,7 +204,7 @@ class Scavenger:
         self._partitions = range(storage.partition_count)  # nothing is deleted from the control partition
         self.cuts = CutGuard(storage, self._commits, steady_us)
         stored = storage.get_meta(_KEY)
-        self._stored = None if stored is None else msgspec.msgpack.decode(stored, type=_Stored)
+        self._stored = None if stored is None else msgspec.msgpack.decode(stored, type=_DurableState)
         absent = storage.get_meta(_ABSENT_KEY)
         self._absent = _Absent() if absent is None else msgspec.msgpack.decode(absent, type=_Absent)
         self._newest: dict[int, int | str] = {}
@@ -250,13 +250,13 @@ class Scavenger:
         except AllsourceError as error:  # what is already deleted can still be removed
             self._unapplied = [f"the retention policies were not applied: {error.message}"]
         if self._stored is None:
-            self._save(_Stored(), _Absent())
+            self._save(_DurableState(), _Absent())
         self._requested = max(self._requested + 1, self._wall_us())
         self._wake()
 
     def report(self) -> dict[str, Any]:
         """The state of scavenging on this node, as JSON."""
-        stored = self._stored or _Stored()
+        stored = self._stored or _DurableState()
         return {
             "state": self._state,
             "requested": self._requested,
@@ -273,7 +273,7 @@ class Scavenger:
         absent = self._absent.partitions if self._absent.map_version == self._map_version() else ()
         return Purged(
             self._storage.identity.replica_id,
-            (self._stored or _Stored()).cleared,
+            (self._stored or _DurableState()).cleared,
             frozenset(absent).difference(self._kept),
         )
 
@@ -298,7 +298,7 @@ class Scavenger:
             "scavenge_rewritten_entries": self._rewritten_entries,
             "scavenge_removed_bytes": self._removed_bytes,
             "scavenge_failures": self._failures,
-            "scavenge_last_purge_timestamp_seconds": (self._stored or _Stored()).purged_s,
+            "scavenge_last_purge_timestamp_seconds": (self._stored or _DurableState()).purged_s,
         }
 
     # -- rounds
@@ -341,7 +341,7 @@ class Scavenger:
         unfinished = await self._round(self._wall_us() - MOVES_KEPT_S * 1_000_000, is_requested=False)
         if self._requested > self._finished:
             return 0
-        stored, began_us = self._stored or _Stored(), self._steady_us()
+        stored, began_us = self._stored or _DurableState(), self._steady_us()
         age_ms = abs(self._wall_us() // 1000 - stored.purged_s * 1000)
         if age_ms >= self._settings.purge_interval_ms and self._cleared() != stored.cleared:
             await self._purge_completely()
@@ -501,9 +501,9 @@ class Scavenger:
         cleared, began_s = self._cleared(), self._wall_us() // 1_000_000
         absent = _Absent(self._map_version(), tuple(p for p in self._partitions if p not in self._kept))
         await self._purge(complete=True)
-        self._save(_Stored(began_s, cleared, self._wall_us() // 1_000_000), absent)
+        self._save(_DurableState(began_s, cleared, self._wall_us() // 1_000_000), absent)
 
-    def _save(self, stored: _Stored, absent: _Absent) -> None:
+    def _save(self, stored: _DurableState, absent: _Absent) -> None:
         encode = msgspec.msgpack.encode
         self._storage.put_meta({_KEY: encode(stored), _ABSENT_KEY: encode(absent)})
         self._stored, self._absent = stored, absent

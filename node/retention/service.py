@@ -219,7 +219,7 @@ class _Parked:
         return None
 
 
-class _Round(NamedTuple):
+class _PlannerRun(NamedTuple):
     """One run of a planner."""
 
     planner: RetentionPlanner
@@ -261,7 +261,7 @@ class Retention:
         self._timestamp_us = timestamp_us
         self._log = log
         self._failures = LogBackoff(steady_us)
-        self._last = _Round(RetentionPlanner(storage, ()), GroupPositions(storage), {}, (), {})
+        self._last = _PlannerRun(RetentionPlanner(storage, ()), GroupPositions(storage), {}, (), {})
         """The newest round, whose caches the next one uses."""
         self._lock = asyncio.Lock()
         self._is_awaited = 0
@@ -312,7 +312,7 @@ class Retention:
         partition of which this node has a current replica."""
         names = await self._groups_for(policies)
         hosted = await self._current(self._data_groups(), names)
-        run = _Round(
+        run = _PlannerRun(
             RetentionPlanner(self._storage, policies), GroupPositions(self._storage), hosted, names, {}
         )
         effects: dict[int, dict[str, Effect]] = {partition: {} for partition in hosted}
@@ -381,7 +381,7 @@ class Retention:
         is_new = policies != planner.policies
         if is_new or not self._still_hosts(self._last.hosted):
             planner, progress = RetentionPlanner(self._storage, policies), GroupPositions(self._storage)
-        self._last = run = _Round(planner, progress, hosted, names, {})
+        self._last = run = _PlannerRun(planner, progress, hosted, names, {})
         # Followers plan too if a group can hold events back, so that every node's status names the group.
         partitions = [p for p in hosted if names or self._replica.is_leader(p)]
         held: dict[tuple[str, str], Counter[bool]] = defaultdict(Counter)
@@ -397,7 +397,7 @@ class Retention:
         self.holds = [Hold(*key, counts.total(), counts[True]) for key, counts in sorted(held.items())]
         return not batch or await self._truncate(run, batch, stored.version)
 
-    async def _truncate(self, run: _Round, batch: list[Expired], version: int) -> bool:
+    async def _truncate(self, run: _PlannerRun, batch: list[Expired], version: int) -> bool:
         """Commit and clear the batch. Returns False instead if the policies no longer have this version."""
         policies = run.planner.policies
         names = await self._groups_for(policies)
@@ -451,7 +451,7 @@ class Retention:
         return {partition: hosted[partition] for partition, ok in zip(hosted, results, strict=True) if ok}
 
     async def _plan(
-        self, run: _Round, now_us: Callable[[], int], partitions: Collection[int], *, exact: bool
+        self, run: _PlannerRun, now_us: Callable[[], int], partitions: Collection[int], *, exact: bool
     ) -> AsyncGenerator[Expired, None]:
         """Run the planner in slices. Raises `Unavailable` if a replica is dropped meanwhile."""
 

@@ -23,7 +23,7 @@ _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|([\w.-]+)):([0-9]{1
 """An IPv6 address in brackets, or a name or IPv4 address; then the port."""
 
 
-class ClusterMap:
+class LeaderCache:
     """Leaders and replicas by partition, and addresses by node id."""
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class Routes:
     `replicas[p]` holds the connections to its replicas that are not silent.
     """
 
-    def __init__(self, map_: ClusterMap) -> None:
+    def __init__(self, map_: LeaderCache) -> None:
         self.map = map_
         self.open: dict[str, NodeConnection] = {}
         self.silent: set[str] = set()

@@ -35,7 +35,7 @@ class AlreadyConnected(Exception):
 _GRACE_MS = 50
 
 
-class Listener(Protocol):
+class ConnectionObserver(Protocol):
     """Receives the events of a connection."""
 
     def established(self, connection: NodeConnection, welcome: Welcome) -> None:
@@ -82,7 +82,7 @@ class NodeConnection(Connection[DiallerEvent]):
     """A connection to a node. `pending` holds the calls that await a response, oldest first, and `watching`
     holds the long polls."""
 
-    def __init__(self, config: DiallerConfig, listener: Listener, owner: ConnectionOwner) -> None:
+    def __init__(self, config: DiallerConfig, listener: ConnectionObserver, owner: ConnectionOwner) -> None:
         session = ClientSession(config, os.urandom(32))
         super().__init__(asyncio.get_running_loop(), session)
         self._session = session

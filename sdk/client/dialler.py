@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Callable, Iterable, Mapping
 
 from allsource.client.cluster_map import Address
-from allsource.client.connection import AlreadyConnected, Listener, NodeConnection
+from allsource.client.connection import AlreadyConnected, ConnectionObserver, NodeConnection
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.sockets.dialling import LIMIT_S, Dialling, DialOptions, reason_of
 from allsource.config.addresses import written_address
@@ -28,7 +28,7 @@ class Dialler:
     def __init__(
         self,
         config: DiallerConfig,
-        listener: Listener,
+        listener: ConnectionObserver,
         on_failure: Callable[[], None],
         tls: ssl.SSLContext | None = None,
         timeout_s: float = 0.0,

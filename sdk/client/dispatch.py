@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 
 from allsource.client.calls import ANSWER_OF, Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
-from allsource.client.cluster_map import Address, ClusterMap, Routes, members_in
+from allsource.client.cluster_map import Address, LeaderCache, Routes, members_in
 from allsource.client.connection import AlreadyConnected, NodeConnection
 from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.client.inflight import InflightLimit
@@ -44,7 +44,7 @@ class Dispatcher:
         shut_out: Callable[[], AllsourceError | None] = lambda: None,
         unreachable: Callable[[], str] = str,
     ) -> None:
-        self.map = ClusterMap()
+        self.map = LeaderCache()
         self.routes = Routes(self.map)
         self.inflight = inflight
         self.connected = asyncio.Event()
@@ -183,7 +183,7 @@ class Dispatcher:
         else:
             future.set_result(outcome)
 
-    # -- what connections tell (see `connection.Listener`)
+    # -- what connections tell (see `connection.ConnectionObserver`)
 
     def established(self, connection: NodeConnection, welcome: Welcome) -> None:
         if not 0 < welcome.partition_count <= _PARTITIONS_MAX:

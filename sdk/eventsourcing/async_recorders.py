@@ -15,7 +15,7 @@ from uuid import UUID
 
 from eventsourcing.persistence import Notification, StoredEvent, Tracking
 
-from allsource.eventsourcing.context import EVENTS, Context
+from allsource.eventsourcing.context import EVENTS, BoundedContext
 from allsource.eventsourcing.sequences import Range
 from allsource.eventsourcing.sharing import Lease
 from allsource.eventsourcing.subscription import AsyncAllsourceSubscription
@@ -28,9 +28,9 @@ class AsyncAllsourceRecorder:
     """The base class, which holds the repository and the context."""
 
     def __init__(self, repository: Lease, context: str, purpose: str = EVENTS) -> None:
-        """`purpose`: see `Context`."""
+        """`purpose`: see `BoundedContext`."""
         self.repository = repository
-        self.context = Context(context, purpose)
+        self.context = BoundedContext(context, purpose)
 
 
 class AsyncAllsourceAggregateRecorder(AsyncAllsourceRecorder):

@@ -1,4 +1,4 @@
-"""`Context`: the operations of one context's recorders, which run in the repository's event loop.
+"""`BoundedContext`: the operations of one context's recorders, which run in the repository's event loop.
 
 The recorders only pass calls to that loop, from another thread or another event loop.
 """
@@ -30,7 +30,7 @@ SNAPSHOTS = "snapshots"
 _PAGE = 1000
 
 
-class Context:
+class BoundedContext:
     """An application's events of one purpose, and its positions in other applications' sequences."""
 
     def __init__(self, name: str, purpose: str = EVENTS) -> None:

@@ -1,4 +1,4 @@
-"""The library's recorder classes, implemented over `Context`.
+"""The library's recorder classes, implemented over `BoundedContext`.
 
 They can be extended like the library's SQL recorders. A materialized view derives from
 `AllsourceTrackingRecorder`, or from `AllsourceProcessRecorder` to store its own events together with the
@@ -24,7 +24,7 @@ from eventsourcing.persistence import (
     TrackingRecorder,
 )
 
-from allsource.eventsourcing.context import EVENTS, Context
+from allsource.eventsourcing.context import EVENTS, BoundedContext
 from allsource.eventsourcing.library import OperationalError
 from allsource.eventsourcing.sequences import Range
 from allsource.eventsourcing.sharing import Lease
@@ -37,9 +37,9 @@ class AllsourceRecorder(Recorder):
     """The base class, which holds the repository and the context."""
 
     def __init__(self, repository: Lease, context: str, purpose: str = EVENTS) -> None:
-        """`purpose`: see `Context`."""
+        """`purpose`: see `BoundedContext`."""
         self.repository = repository
-        self.context = Context(context, purpose)
+        self.context = BoundedContext(context, purpose)
 
 
 class AllsourceAggregateRecorder(AllsourceRecorder, AggregateRecorder):

@@ -62,14 +62,14 @@ PAUSES_S = (0.1, 0.2, 0.4, 0.8)
 """The delay before each retry. Each attempt may also take the repository's full timeout."""
 
 
-class Head(NamedTuple):
+class OriginatorHead(NamedTuple):
     """The end of an originator's stream: the stream's version, and the originator's highest one."""
 
     version: int
     highest: int
 
 
-_NO_EVENTS = Head(0, -1)
+_NO_EVENTS = OriginatorHead(0, -1)
 
 
 class _New(NamedTuple):
@@ -99,7 +99,7 @@ class Sequences:
         self.tag = tag
         self.prefix = f"{{{tag}}}/"
         self._may_come_late = may_come_late
-        self._heads: Recent[str, Head] = Recent(HEADS_MAX)
+        self._heads: Recent[str, OriginatorHead] = Recent(HEADS_MAX)
         self._ids = NotificationIds(tag)
         self._appended_in: int | None = None
         """The history of the last append for which `_ids` was read."""
@@ -138,7 +138,7 @@ class Sequences:
         ]
         is_sure = False
         while True:
-            heads: dict[str, Head] = {}
+            heads: dict[str, OriginatorHead] = {}
             for one in new:
                 if one.stream not in heads:
                     heads[one.stream] = await self._head(events, one, read=is_sure)
@@ -165,7 +165,7 @@ class Sequences:
             self._appended_in = result.history
         return [self._ids.id_of(result.tag_number - later) for later in reversed(range(count))]
 
-    async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> Head:
+    async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> OriginatorHead:
         """The head of these events' stream: read if `read` is set, otherwise cached or guessed (an event of
         version 0 or 1 is the first). A wrong guess makes the append fail its version check."""
         if not read:
@@ -180,14 +180,14 @@ class Sequences:
                 return _head_at(last[0])
             if not self._may_come_late:
                 raise _incomplete(first.stream, "deleted")
-            return Head((await events.stream_info(first.stream)).current_version, -1)
+            return OriginatorHead((await events.stream_info(first.stream)).current_version, -1)
         except NotFound as missing:
             if "deleted_at" in missing.details and first.version > 1 and not self._may_come_late:
                 raise _deleted_since(first.stream) from None
             return _NO_EVENTS
 
     async def _arranged(
-        self, events: EventStreamRepository, new: Sequence[_New], heads: dict[str, Head]
+        self, events: EventStreamRepository, new: Sequence[_New], heads: dict[str, OriginatorHead]
     ) -> list[StreamAppend]:
         """Build the appends of these events, and advance `heads`."""
         placed: list[tuple[str, Expectation, NewEvent]] = []
@@ -204,7 +204,7 @@ class Sequences:
                 removals = await _removals(events, stream)  # the library allows gaps, but makes none
                 if removals is None or removals.first_version > 1:
                     raise _deleted_since(stream)
-            heads[stream] = Head(before.version + 1, max(version, before.highest))
+            heads[stream] = OriginatorHead(before.version + 1, max(version, before.highest))
             placed.append((stream, "any" if stream in checked else before.version, event))
             checked.add(stream)
         runs = [list(run) for _, run in groupby(placed, key=lambda one: one[0])]
@@ -331,8 +331,8 @@ def _chosen(found: list[tuple[int, int, Event]], wanted: Range) -> list[Event]:
     return [event for *_, event in sorted(found, reverse=wanted.desc)][: wanted.most]
 
 
-def _head_at(event: Event) -> Head:
-    return Head(event.version, versions_of(event).highest)
+def _head_at(event: Event) -> OriginatorHead:
+    return OriginatorHead(event.version, versions_of(event).highest)
 
 
 async def _read(

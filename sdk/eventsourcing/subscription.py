@@ -25,7 +25,7 @@ RETRY_S = 0.2
 """The delay before the lineage of an unavailable store is requested again."""
 
 
-class Tail:
+class NotificationFetcher:
     """Fetches the notifications after an id in batches, with bounded prefetching.
 
     One caller takes from `ready`, and any thread may `stop` it. A cancelled `fetch` loses nothing: its
@@ -120,7 +120,7 @@ class AllsourceSubscription(Subscription[ApplicationRecorder]):
     ) -> None:
         super().__init__(recorder=recorder, gt=gt, topics=topics)
         self._repository = repository
-        self._tail = Tail(sequences, gt, topics)
+        self._tail = NotificationFetcher(sequences, gt, topics)
 
     def stop(self) -> None:
         """End the iteration, even if it is waiting. Does not block."""
@@ -142,7 +142,7 @@ class AsyncAllsourceSubscription:
         self, repository: Lease, sequences: Sequences, *, gt: int | None, topics: Sequence[str]
     ) -> None:
         self._repository = repository
-        self._tail = Tail(sequences, gt, topics)
+        self._tail = NotificationFetcher(sequences, gt, topics)
 
     async def __aenter__(self) -> Self:
         return self

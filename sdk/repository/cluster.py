@@ -74,7 +74,7 @@ _TIMEOUT_S_MIN = 0.001
 _OPTIONS = ContextVar("options", default=_Options())  # noqa: B039 (a tuple is immutable)
 
 
-class _Link(Client):
+class _RepositoryClient(Client):
     """A client that takes the requests that a repository has already built."""
 
     @property
@@ -130,8 +130,8 @@ class ClusterRepository(EventStreamRepository):
         self._founding_id = founding_id
         """Once known, it also holds for the next `async with`."""
 
-        def connect() -> _Link:
-            return _Link(
+        def connect() -> _RepositoryClient:
+            return _RepositoryClient(
                 self._addresses,
                 secret=secret,
                 cluster_id=cluster_id,
@@ -141,9 +141,9 @@ class ClusterRepository(EventStreamRepository):
                 founding_id=self._founding_id,
             )
 
-        self._connect: Callable[[], _Link] = connect
+        self._connect: Callable[[], _RepositoryClient] = connect
         self._is_entered = False
-        self._opened: _Link | None = None
+        self._opened: _RepositoryClient | None = None
         connect()  # validates the arguments now, without connecting
 
     def __repr__(self) -> str:
@@ -178,7 +178,7 @@ class ClusterRepository(EventStreamRepository):
         return self._link.partition_count
 
     @property
-    def _link(self) -> _Link:
+    def _link(self) -> _RepositoryClient:
         if self._opened is None:
             raise StorageFault("this repository is not open; use it in `async with`")
         return self._opened

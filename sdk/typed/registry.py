@@ -75,7 +75,7 @@ class Schema(NamedTuple):
         return f"{self.type} version {self.version}"
 
 
-class Step(NamedTuple):
+class UpcastStep(NamedTuple):
     """One registered upcaster and its target."""
 
     upcaster: Upcaster
@@ -89,7 +89,7 @@ class UpcastChain(NamedTuple):
     to: Schema
 
 
-def plan(current: Mapping[str, int], steps: Mapping[Schema, Step]) -> dict[Schema, UpcastChain]:
+def plan(current: Mapping[str, int], steps: Mapping[Schema, UpcastStep]) -> dict[Schema, UpcastChain]:
     """Find the chain of upcasters for each old schema. `current` has the newest version of each type with a
     class.
 
@@ -177,7 +177,7 @@ class EventTypes(Generic[V]):
     def __init__(self) -> None:
         self._registered: dict[str, _Registered] = {}
         self._types: dict[type[Any], str] = {}
-        self._steps: dict[Schema, Step] = {}
+        self._steps: dict[Schema, UpcastStep] = {}
         self._upcast_chains: dict[Schema, UpcastChain] = {}
         self._codecs: dict[str, Codec[Any]] = {}
         self._erased: Callable[[Event], V] | None = None
@@ -227,7 +227,7 @@ class EventTypes(Generic[V]):
             self._check_open()
             if old in self._steps:
                 raise InvalidRequest(f"there is an upcaster from {old} already")
-            self._steps[old] = Step(upcaster, new)
+            self._steps[old] = UpcastStep(upcaster, new)
             return upcaster
 
         return registered

@@ -40,7 +40,7 @@ class TypedBatch(NamedTuple, Generic[V]):
         return found
 
 
-class _BatchWithDeleted(TypedBatch[V]):
+class _TypedBatchWithDeleted(TypedBatch[V]):
     """Holds the count outside the tuple, which programs unpack into three names."""
 
     _deleted: int
@@ -107,7 +107,7 @@ class TypedSubscription(Generic[V]):
             base.passed(source, following)
             batch = TypedBatch(values, base.cursor, following == span.next and base.is_caught_up)
             if self._unreported:
-                batch = counted = _BatchWithDeleted(*batch)
+                batch = counted = _TypedBatchWithDeleted(*batch)
                 counted._deleted, self._unreported = self._unreported, 0
             yield batch
 

@@ -25,9 +25,9 @@ from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.scavenging import (
     DEDUPLICATION_WINDOW_S,
-    Host,
     LogScavenging,
     Run,
+    ScavengedStore,
     ScavengeResult,
 )
 from allsource.storage.embedded.stream_repository import EventStreamRepository
@@ -148,7 +148,7 @@ class LogRepository(EventStreamRepository):
         self._ends, self._durable, self._durable_positions = {}, {}, {}
         self._reader = _reader_of(storage)
         self._scavenging = LogScavenging(
-            Host(lambda: self._still(storage), self._durable_end, self._remove)
+            ScavengedStore(lambda: self._still(storage), self._durable_end, self._remove)
         )
         self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
         return self
@@ -181,7 +181,7 @@ class LogRepository(EventStreamRepository):
         storage = self._storage
         self._end(partition)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
-        match decide(request, checked, _Log(storage, partition, self._scavenger.window_start_us)):
+        match decide(request, checked, _WrittenLog(storage, partition, self._scavenger.window_start_us)):
             case DuplicateIds((index, ordinal)):
                 entry = storage.entries_at(partition, [index])[0]
                 await self._wait_until_durable(partition, index)
@@ -427,7 +427,7 @@ class LogRepository(EventStreamRepository):
         return partition
 
 
-class _Log:
+class _WrittenLog:
     """A partition's log for `model.append.decide`: everything that is written, durable or not."""
 
     def __init__(self, storage: Storage, partition: int, window_start_us: Callable[[], int]) -> None:

@@ -46,6 +46,7 @@ async def whole_stream(read: ReadStream, fetch: Fetch, describe: Describe) -> As
     if not read.forward and low <= high:
         await _check_not_deleted(read.stream, describe, low, high)
 
+
 async def _check_not_deleted(stream: str, describe: Describe, low: int, high: int) -> None:
     """Raise `EventsDeleted` if the stream has lost any of the versions from `low` to `high`."""
     try:
@@ -54,6 +55,7 @@ async def _check_not_deleted(stream: str, describe: Describe, low: int, high: in
         first_version = missing.details.get("deleted_at", high) + 1
     if first_version > low:
         raise overtaken(stream, low, first_version, high)
+
 
 async def merge_by_time(
     numbers: Callable[[], Iterable[int]], read: ReadPartition, fetch: Fetch
@@ -74,6 +76,7 @@ async def merge_by_time(
             heapq.heappop(waiting)
         else:
             heapq.heapreplace(waiting, (next_event.timestamp_us, partition, next_event))
+
 
 async def _scan_partition(read: ReadPartition, fetch: Fetch) -> AsyncIterator[Event]:
     last = ReadPartition(read.partition, limit=1, forward=False, prefix=read.prefix, local=read.local)

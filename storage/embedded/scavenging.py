@@ -1,7 +1,7 @@
 """When a repository scavenges: on request, and in the background while it has policies or deletions.
 
-A backend supplies one function that applies the policies and removes what is deleted. `Scavenger` runs it
-one call at a time, and throttles the background runs.
+A backend supplies one function that applies the policies and removes what is deleted. `ScavengeScheduler`
+runs it one call at a time, and throttles the background runs.
 
 `LogScavenging` is that function for the stores that have a log: it expires, rewrites and purges.
 """
@@ -64,7 +64,7 @@ class Run(NamedTuple):
     """The backend awaits it after each short step."""
 
 
-class Scavenger:
+class ScavengeScheduler:
     """Schedules the scavenging of one repository."""
 
     def __init__(
@@ -145,7 +145,7 @@ class Scavenger:
             self._working_since = monotonic()
 
 
-class Host(NamedTuple):
+class ScavengedStore(NamedTuple):
     """What scavenging needs from its repository."""
 
     storage: Callable[[], Storage]
@@ -158,7 +158,7 @@ class Host(NamedTuple):
 class LogScavenging:
     """Scavenges one opened storage, one run at a time."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ScavengedStore) -> None:
         self._host = host
         self._planner: RetentionPlanner | None = None
         self._purging: asyncio.Future[None] | None = None

@@ -33,7 +33,12 @@ from typing import Any, ClassVar, Self
 from allsource.config import compat
 from allsource.config.schema import Limits
 from allsource.storage.embedded import paging
-from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, Scavenger, ScavengeResult
+from allsource.storage.embedded.scavenging import (
+    DEDUPLICATION_WINDOW_S,
+    Run,
+    ScavengeResult,
+    ScavengeScheduler,
+)
 from allsource.storage.model import deletions, queries
 from allsource.storage.model.answers import (
     AppendResult,
@@ -122,7 +127,7 @@ class EventStreamRepository(ABC):
         self._limits = limits or Limits()
         self._appends = AppendNotifier()
         self._clock_us = clock_us
-        self._scavenger = Scavenger(
+        self._scavenger = ScavengeScheduler(
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
         )
         """A backend that scavenges opens and closes it together with the store."""

@@ -152,7 +152,7 @@ def rows_of(events: Events) -> Sequence[PackedEvent]:
 # -- stored events
 
 
-class Origin(NamedTuple):
+class RowOrigin(NamedTuple):
     """Where `count` consecutive events of one stream are stored. The numbers are those of the first."""
 
     count: int  # type: ignore[assignment]  # a field, not tuple.count
@@ -171,7 +171,7 @@ class StoredBatch(EventBatch):
     Appending it copies the events with their ids. Erased events stay erased.
     """
 
-    _find_origins: Callable[[], Sequence[Origin]]
+    _find_origins: Callable[[], Sequence[RowOrigin]]
 
     _COLUMNS = (
         *("streams", "versions", "partitions", "positions", "timestamps_us"),
@@ -179,7 +179,7 @@ class StoredBatch(EventBatch):
         "tag_numbers",
     )
 
-    def __init__(self, fields: tuple[Any, ...], origins: Callable[[], Sequence[Origin]]) -> None:
+    def __init__(self, fields: tuple[Any, ...], origins: Callable[[], Sequence[RowOrigin]]) -> None:
         """`fields` holds the fields of all packed events, one event after the other. `origins` describes
         the same events, and is called if a column needs it."""
         names = EventBatch._COLUMNS
@@ -228,10 +228,10 @@ class StoredBatch(EventBatch):
         )
 
     @cached_property
-    def _origins(self) -> Sequence[Origin]:
+    def _origins(self) -> Sequence[RowOrigin]:
         return self._find_origins()
 
-    def _spread(self, values: Callable[[Origin], Iterable[_Value]]) -> tuple[_Value, ...]:
+    def _spread(self, values: Callable[[RowOrigin], Iterable[_Value]]) -> tuple[_Value, ...]:
         return tuple(chain.from_iterable(map(values, self._origins)))
 
 

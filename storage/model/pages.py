@@ -14,7 +14,7 @@ from msgspec import DecodeError, Meta, Raw, msgpack
 
 from allsource.config import compat
 from allsource.storage.model.answers import Removals
-from allsource.storage.model.batches import Origin, StoredBatch
+from allsource.storage.model.batches import RowOrigin, StoredBatch
 from allsource.storage.model.chunks import PLAIN, Chunk, PackedEvent, decode_chunk, unpack_chunk
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import HISTORY_MAX
@@ -240,9 +240,11 @@ class TagPage(NamedTuple):
         return _events(self.slices, self.partition, self.forward)
 
 
-def _origins(slices: Sequence[ChunkSlice], partition: int) -> list[Origin]:
+def _origins(slices: Sequence[ChunkSlice], partition: int) -> list[RowOrigin]:
     return [
-        Origin(take, stream, version + skip, partition, position + skip, time_us, number and number + skip)
+        RowOrigin(
+            take, stream, version + skip, partition, position + skip, time_us, number and number + skip
+        )
         for stream, version, position, number, time_us, skip, take, _ in slices
     ]
 

@@ -51,7 +51,7 @@ class Missing(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Stream:
+class _RestoredStream:
     """What the restored log holds of a stream."""
 
     version: int = 0
@@ -76,7 +76,7 @@ class LaterDeletions:
         self._undelete = undelete
         self._records = deletions_stream(partition, partitions)
         self._record_count = 0
-        self._streams: dict[str, _Stream] = {}
+        self._streams: dict[str, _RestoredStream] = {}
         self._next_versions: dict[str, int] = {}
         """By stream, the first version that the backup holds after the point."""
         self._next_numbers: dict[str, int] = {}
@@ -118,7 +118,7 @@ class LaterDeletions:
 
     def _read_part(self, entry: Entry, located: LocatedPart) -> None:
         part = located.part
-        stream = self._streams.setdefault(part.stream, _Stream())
+        stream = self._streams.setdefault(part.stream, _RestoredStream())
         if not part.chunks:
             stream.first_stored = part.last_version + 1
         elif part.first_version > stream.version + 1:

@@ -136,7 +136,7 @@ class RetentionPlanner:
                 if head.index < empty_below or policy_for(self.policies, name) is not policy:
                     continue
                 if limits.may_affect(head):
-                    stream = _Stream(store, partition, name, head, bound)
+                    stream = _LiveVersions(store, partition, name, head, bound)
                     if stream.first > head.version:
                         yield None
                         continue
@@ -177,7 +177,7 @@ def is_age_due(age_us: int, oldest_us: int, newest_us: int, now_us: int) -> bool
     return newest_us <= until_us or oldest_us <= until_us - min(age_us // SLACK, DELAY_MAX_US)
 
 
-class _Stream:
+class _LiveVersions:
     """The versions of a stream from its first live one to its last committed one."""
 
     def __init__(

@@ -49,7 +49,7 @@ class StoredMark(Protocol):
     def generation(self) -> int: ...
 
 
-class EventPage(Protocol):
+class RecordPage(Protocol):
     """A page of a stream."""
 
     @property
@@ -61,7 +61,7 @@ class GroupReader(Protocol):
 
     async def read_mark(self, partition: int, name: str) -> StoredMark: ...
 
-    async def read_stream(self, stream: str, *, limit: int = 100, backward: bool = False) -> EventPage: ...
+    async def read_stream(self, stream: str, *, limit: int = 100, backward: bool = False) -> RecordPage: ...
 
     def stream(
         self,

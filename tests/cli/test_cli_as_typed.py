@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from allsource.cli.certs.command import certs
 from allsource.cli.control.scratch import copy_config
-from allsource.cli.targets import Duration, given_secret
+from allsource.cli.targets import DurationOption, given_secret
 from allsource.cli.users.edit import UsersDocument
 from allsource.client import InvalidRequest, tls_context
 from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
@@ -32,13 +32,13 @@ USERS = "- name: ann\n  certificate: true\n  grants:\n    - roles: [read]\n     
 
 @pytest.mark.parametrize(("text", "seconds"), [("1.5", 1.5), ("500ms", 0.5), ("2 s", 2), ("2min", 120)])
 def test_a_duration_may_have_a_unit(text, seconds):
-    assert Duration(0, 600).convert(text, None, None) == seconds
+    assert DurationOption(0, 600).convert(text, None, None) == seconds
 
 
 @pytest.mark.parametrize("text", ["1h", "1,5", "nan", "soon"])
 def test_an_invalid_duration(text):
     with pytest.raises(click.BadParameter):
-        Duration(0, 600).convert(text, None, None)
+        DurationOption(0, 600).convert(text, None, None)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

@@ -12,9 +12,9 @@ from allsource.cli.drill.history import (
     CONFLICT,
     REJECTED,
     UNKNOWN,
+    Acknowledgement,
     Attempt,
     History,
-    Place,
     Written,
     longest_outage,
 )
@@ -40,7 +40,7 @@ class HistoryBuilder:
         places = []
         for written in attempt.events:
             version = self._versions[written.stream] = self._versions.get(written.stream, 0) + 1
-            places.append(Place(version, len(self.log) + 1))
+            places.append(Acknowledgement(version, len(self.log) + 1))
             self.log.append(stored(written, places[-1]))
         if outcome == ACKNOWLEDGED:
             attempt.places = tuple(places)
@@ -70,7 +70,7 @@ class HistoryBuilder:
         return Written(stream, number.to_bytes(16, "big"), b"data %d" % number)
 
 
-def stored(written: Written, place: Place) -> Event:
+def stored(written: Written, place: Acknowledgement) -> Event:
     return Event(
         written.stream,
         place.version,
@@ -127,7 +127,7 @@ def test_a_whole_partition_that_is_gone_is_missing(builder: HistoryBuilder) -> N
 
 def test_an_event_at_another_position_than_acknowledged_has_moved(builder: HistoryBuilder) -> None:
     attempt = builder.history.attempts[-1]
-    attempt.places = (Place(3, 8),)
+    attempt.places = (Acknowledgement(3, 8),)
     assert builder.kinds() == {"moved"}
 
 
@@ -272,10 +272,10 @@ def test_history_finds_the_acknowledgements_from_a_moment_on(builder: HistoryBui
 
 def truncated_log() -> list[Event]:
     """Four events of a stream that was truncated before versions 2 and 3, as a reader gets them."""
-    log = [stored(Written("s", bytes([n]) * 16, b"1"), Place(n, n)) for n in (3, 4)]
+    log = [stored(Written("s", bytes([n]) * 16, b"1"), Acknowledgement(n, n)) for n in (3, 4)]
     for number, before in enumerate((2, 3), 1):
         record = Written("$deletions/3-0", bytes([4 + number]) * 16, truncation("s", before).encode())
-        event = stored(record, Place(number, 4 + number))
+        event = stored(record, Acknowledgement(number, 4 + number))
         log.append(event._replace(metadata=DeletionState(before).encode()))
     return log
 

@@ -18,7 +18,7 @@ from allsource.cli.drill.page.charts import COLUMNS, Window
 from allsource.cli.drill.page.document import DETAILS_MAX, ROUNDS_MAX, TOKENS, render
 from allsource.cli.drill.report import INTERRUPTED, Report
 from allsource.cli.drill.rounds import KILL, Round
-from allsource.cli.drill.timeline import Injection, Span, Timeline
+from allsource.cli.drill.timeline import DrillTimeline, Injection, Interval
 
 MARKUP = '</title></style><script>alert(1)</script><img src=x onerror="alert(2)">&amp;'
 SECRET = "a-secret-of-this-test"
@@ -51,7 +51,7 @@ class Page(HTMLParser):
 
 def drilled(rounds=2, nodes=("n1", "n2", "n3")):
     """A drill of 2 s per round. Each kills the leader of partition 0, which fails over in 0.3 s."""
-    report, timeline = Report("kill-node", 3, seed=77), Timeline(nodes, 2, end=2.0 * rounds)
+    report, timeline = Report("kill-node", 3, seed=77), DrillTimeline(nodes, 2, end=2.0 * rounds)
     timeline.saw_leader(0.1, 0, 1, nodes[0])
     timeline.saw_leader(0.1, 1, 1, nodes[2])
     for number in range(rounds):
@@ -78,12 +78,18 @@ def test_a_successor_is_dated_from_the_fault_and_a_deposed_leader_is_ignored():
     _, timeline = drilled(rounds=1)
     timeline.saw_leader(1.6, 0, 2, "n2")
     timeline.saw_leader(1.7, 1, 5, "n3")
-    assert timeline.leaders(0) == [Span(0, 0.5, "n1"), Span(0.5, 1.5, "n2"), Span(1.5, 2, "n1")]
-    assert timeline.leaders(1) == [Span(0, 2, "n3")]
+    assert timeline.leaders(0) == [Interval(0, 0.5, "n1"), Interval(0.5, 1.5, "n2"), Interval(1.5, 2, "n1")]
+    assert timeline.leaders(1) == [Interval(0, 2, "n3")]
 
 
 def test_columns_merge_and_keep_the_shortest_span():
-    spans = [Span(-5, -1), Span(1, 1.000001), Span(400, 410), Span(405, 420), Span(799.9, 900)]
+    spans = [
+        Interval(-5, -1),
+        Interval(1, 1.000001),
+        Interval(400, 410),
+        Interval(405, 420),
+        Interval(799.9, 900),
+    ]
     assert Window(0, COLUMNS).columns(spans) == [(1, 2), (400, 420), (799, 800)]
 
 
@@ -104,12 +110,12 @@ def test_a_passed_drill_shows_its_checks_failovers_and_latency():
 def test_a_count_of_one_is_singular():
     report = Report("kill-all", 1, seed=1)
     report.events = report.replicas = 1
-    html = render(report, Timeline(["n1"], 1), KILL, {})
+    html = render(report, DrillTimeline(["n1"], 1), KILL, {})
     assert re.findall(r"\b1 ((?:node|event|log)s?)", html) == ["node", "event", "log"]
 
 
 def test_the_usual_gaps_of_a_slow_cluster_are_not_outages():
-    report, timeline = Report("kill-node", 1, seed=1), Timeline(["n1"], 1, end=8.0)
+    report, timeline = Report("kill-node", 1, seed=1), DrillTimeline(["n1"], 1, end=8.0)
     for ended in (*range(1, 11), *range(31, 41)):
         timeline.history.add(Attempt("w", 0, None, (), ended / 5 - 0.2, ended / 5, ACKNOWLEDGED))
     paths = [given["d"] for given in page_of(report, timeline).classed("outage") if "d" in given]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from allsource.client.calls import Call
-from allsource.client.cluster_map import ClusterMap, Routes
+from allsource.client.cluster_map import LeaderCache, Routes
 from allsource.client.monitor import DEAD_S, QUIET_S, SILENT_S, ClusterMonitor
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 from allsource.storage.model.errors import Unavailable
@@ -60,7 +60,7 @@ def call_of(request: Request) -> Call:
 
 class Harness:
     def __init__(self) -> None:
-        self.map = ClusterMap()
+        self.map = LeaderCache()
         self.routes = Routes(self.map)
         self.dispatcher = FakeDispatcher()
         self.nodes = {name: FakeConnection(name) for name in ("n1", "n2", "n3")}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
-from allsource.client.cluster_map import ClusterMap
+from allsource.client.cluster_map import LeaderCache
 from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ReadStream, Request
 from allsource.storage.model import errors
@@ -121,7 +121,7 @@ def row(partition: Any = 0, owner: Any = "n1", term: Any = 1, **more: Any) -> di
 
 
 def test_the_map_learns_leaders_and_reports_changes_with_the_former_leader() -> None:
-    map_ = ClusterMap()
+    map_ = LeaderCache()
     assert map_.learn_view(view(row(0, "n1"), row(1, "n2"), row(2, None))) == {
         0: None,
         1: None,
@@ -132,14 +132,14 @@ def test_the_map_learns_leaders_and_reports_changes_with_the_former_leader() -> 
 
 
 def test_the_map_ignores_an_older_term() -> None:
-    map_ = ClusterMap()
+    map_ = LeaderCache()
     map_.learn_view(view(row(0, "n2", 7)))
     assert map_.learn_view(view(row(0, "n1", 6))) == {}
     assert map_.owners[0] == "n2"
 
 
 def test_the_map_accepts_hints() -> None:
-    map_ = ClusterMap()
+    map_ = LeaderCache()
     map_.learn_view(view(row(0, "n1"), row(1, "n2")))
     map_.learn_hint(0, "n3")
     map_.learn_hint(99, "n3")
@@ -158,20 +158,20 @@ def test_the_map_accepts_hints() -> None:
     ],
 )
 def test_the_map_ignores_malformed_entries(value: dict[str, Any]) -> None:
-    map_ = ClusterMap()
+    map_ = LeaderCache()
     assert map_.learn_view(value) == {}
     assert map_.owners == [None] * 32
 
 
 def test_the_map_accepts_replicas_only_as_a_list_of_names() -> None:
-    map_ = ClusterMap()
+    map_ = LeaderCache()
     for replicas in (None, "n1", [1], {}):
         map_.learn_view(view(row(replicas=replicas)))
     assert map_.replicas[0] == ()
 
 
 def test_a_different_partition_count_resets_the_map() -> None:
-    map_ = ClusterMap()
+    map_ = LeaderCache()
     map_.learn_view(view(row(0, "n1")))
     map_.learn_cluster(64, {"n1": ("127.0.0.1", 7101)})
     assert (len(map_.owners), len(map_.replicas), map_.owners[0]) == (64, 64, None)

@@ -9,14 +9,14 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from allsource.cli.certs.issue import LOOPBACK, Authority, Period, create_authority, issue
+from allsource.cli.certs.issue import LOOPBACK, Authority, Validity, create_authority, issue
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.transport.certificates import CertificateFiles
 
 CLUSTER = "shop"
 _NOW = datetime.now(UTC)
-VALID = Period(_NOW - timedelta(days=1), _NOW + timedelta(days=1))
-EXPIRED = Period(_NOW - timedelta(days=3), _NOW - timedelta(days=2))
+VALID = Validity(_NOW - timedelta(days=1), _NOW + timedelta(days=1))
+EXPIRED = Validity(_NOW - timedelta(days=3), _NOW - timedelta(days=2))
 
 
 class CertificateAuthorities:
@@ -44,7 +44,7 @@ class CertificateAuthorities:
         *,
         by: Authority | None = None,
         hosts: Sequence[str] = LOOPBACK,
-        period: Period = VALID,
+        period: Validity = VALID,
     ) -> tuple[Path, Path]:
         """A certificate and its key, by default from the node CA."""
         key = ec.generate_private_key(ec.SECP256R1())
@@ -54,7 +54,9 @@ class CertificateAuthorities:
         cert_path.write_bytes(b"".join(one.public_bytes(Encoding.PEM) for one in chain))
         return cert_path, key_path
 
-    def files(self, node: str, *, by: Authority | None = None, period: Period = VALID) -> CertificateFiles:
+    def files(
+        self, node: str, *, by: Authority | None = None, period: Validity = VALID
+    ) -> CertificateFiles:
         """A node's TLS files, with newly issued certificates."""
         cert, key = self.certify(CertificateSubject(CLUSTER, "node", node), by=by, period=period)
         return CertificateFiles(cert, key, self.place / "nodes-ca.pem", self.place / "clients-ca.pem")

@@ -17,11 +17,11 @@ from allsource.config.values import (
     Dsn,
     Duration,
     Host,
-    Kind,
     Name,
     Secret,
     Size,
     Uuid,
+    ValueKind,
     dsn_host,
     is_loopback,
     written_duration,
@@ -131,7 +131,7 @@ def test_durations(text: str, milliseconds: int) -> None:
         (Secret(8, 10), "12345678901"),
     ],
 )
-def test_invalid_values_are_rejected(kind: Kind, text: str) -> None:
+def test_invalid_values_are_rejected(kind: ValueKind, text: str) -> None:
     with pytest.raises(ValueError):
         kind.parse(text)
 
@@ -145,7 +145,7 @@ def test_formatting_and_parsing_round_trip(value: int) -> None:
 @given(st.text(max_size=40))
 @example("dbname=shop")
 def test_any_text_is_a_value_or_a_value_error(text: str) -> None:
-    kinds: tuple[Kind, ...]
+    kinds: tuple[ValueKind, ...]
     kinds = (
         SIZE,
         DURATION,

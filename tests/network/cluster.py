@@ -8,7 +8,7 @@ from typing import Any
 
 import yaml
 
-from allsource.cli.control.cluster import ClusterProcess, Node
+from allsource.cli.control.cluster import ClusterProcess, ControlledNode
 from allsource.cli.control.processes import NodeProcess, node_command
 from tests.network.lan import Lan
 
@@ -40,7 +40,7 @@ class LanCluster(ClusterProcess):
         self._lan = lan
         super().__init__(config)
 
-    def _own_nodes(self) -> dict[str, Node]:
+    def _own_nodes(self) -> dict[str, ControlledNode]:
         return {
             node_id: NodeProcess(node_id, self._command(node_id), output=self._log_path(node_id))
             for node_id in self.ids

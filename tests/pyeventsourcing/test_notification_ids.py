@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from allsource.eventsourcing.context import Context
+from allsource.eventsourcing.context import BoundedContext
 from allsource.eventsourcing.notification_ids import NotificationIds
-from allsource.eventsourcing.subscription import Tail
+from allsource.eventsourcing.subscription import NotificationFetcher
 from allsource.storage.model.errors import HistoryChanged
 from allsource.storage.model.history import CONTINUED, FOUNDED, HISTORY_MAX, Fork
 from allsource.storage.repository import open_repository
@@ -44,7 +44,7 @@ async def pulled(bank, events, tracked):
 
 
 async def subscribed(bank, events, tracked):
-    tail = Tail(bank.sequences, tracked, ())
+    tail = NotificationFetcher(bank.sequences, tracked, ())
     try:
         async with asyncio.timeout(DEADLINE_S):
             await tail.fetch(events)
@@ -56,12 +56,12 @@ async def subscribed(bank, events, tracked):
 @pytest.mark.parametrize("follow", [pulled, subscribed])
 async def test_a_lost_tracking_id_is_rejected_after_new_events_have_reused_its_number(follow, tmp_path):
     async with open_repository(f"rocksdb://{tmp_path}/original") as events:
-        bank = Context("Bank")
+        bank = BoundedContext("Bank")
         (kept,) = await bank.insert_events(events, [stored("kept", 1)])
         await events.checkpoint(tmp_path / "copy")
         (lost,) = await bank.insert_events(events, [stored("lost", 1)])
     async with open_repository(f"rocksdb://{tmp_path}/copy") as events:
-        bank = Context("Bank")
+        bank = BoundedContext("Bank")
         new = await bank.insert_events(events, [stored("new", version) for version in (1, 2, 3)])
         assert await bank.max_notification_id(events) == new[-1]
         assert await follow(bank, events, None) == [kept, *new]
@@ -81,7 +81,7 @@ async def test_a_lost_tracking_id_is_rejected_after_new_events_have_reused_its_n
 @pytest.mark.parametrize("follow", [pulled, subscribed])
 async def test_a_tracking_id_past_the_end_is_rejected(follow):
     async with open_repository("memory://") as events:
-        bank = Context("Bank")
+        bank = BoundedContext("Bank")
         await bank.insert_events(events, [stored("a", 1)])
         with pytest.raises(HistoryChanged):
             await follow(bank, events, 2)

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from allsource.eventsourcing.context import SNAPSHOTS, Context
+from allsource.eventsourcing.context import SNAPSHOTS, BoundedContext
 from allsource.eventsourcing.library import IntegrityError, ProgrammingError, translated
 from allsource.eventsourcing.sequences import Range
-from allsource.eventsourcing.subscription import Tail
+from allsource.eventsourcing.subscription import NotificationFetcher
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
@@ -35,7 +35,7 @@ async def events(request):
 @pytest.fixture
 async def bank(events):
     """Aggregate `a` has the notifications 1 to 6, and `b` has 7 and 8."""
-    bank = Context("Bank")
+    bank = BoundedContext("Bank")
     await bank.insert_events(events, [stored("a", version) for version in range(1, 7)])
     await bank.insert_events(events, [stored("b", 1), stored("b", 2, "Other")])
     return bank
@@ -60,7 +60,7 @@ async def test_a_follower_passes_removed_events_and_logs_them(events, bank, capl
     assert await bank.select_notifications(events, 1, 10, 5, topics, True) == []
 
     caplog.clear()
-    tail = Tail(bank.sequences, None, topics)
+    tail = NotificationFetcher(bank.sequences, None, topics)
     async with asyncio.timeout(DEADLINE_S):
         await tail.fetch(events)
     await tail._leave()
@@ -90,7 +90,7 @@ async def test_half_an_aggregate_is_not_rebuilt(events, bank, remove):
 async def test_an_empty_stream_does_not_make_a_writer_retry_forever(events, bank):
     await events.truncate(A, 7)
     with pytest.raises(EventsDeleted):
-        await Context("Bank").insert_events(events, [stored("a", 7)])
+        await BoundedContext("Bank").insert_events(events, [stored("a", 7)])
 
 
 async def test_a_deleted_aggregate_is_gone_and_can_be_created_again(events, bank):
@@ -109,7 +109,7 @@ async def test_a_deleted_aggregate_is_gone_and_can_be_created_again(events, bank
 
 @pytest.mark.parametrize("remove", ["delete", "erase"])
 async def test_a_snapshot_brings_nothing_back(events, bank, remove):
-    snapshots = Context("Bank", SNAPSHOTS)
+    snapshots = BoundedContext("Bank", SNAPSHOTS)
     await snapshots.insert_events(events, [stored("a", 6)])
     assert await versions(snapshots, events, desc=True, most=1) == [6]
     await getattr(events, remove)(A)
@@ -118,14 +118,14 @@ async def test_a_snapshot_brings_nothing_back(events, bank, remove):
 
 async def test_an_aggregate_from_before_a_deletion_is_not_saved_onto_its_successor(events, bank):
     await events.delete(A)
-    await Context("Bank").insert_events(events, [stored("a", 1)])
+    await BoundedContext("Bank").insert_events(events, [stored("a", 1)])
     with pytest.raises(IntegrityError):
         await bank.insert_events(events, [stored("a", 7)])
     assert await versions(bank, events) == [1]
 
 
 async def test_the_snapshot_of_a_successor_does_not_fail_its_save(events, bank):
-    snapshots = Context("Bank", SNAPSHOTS)
+    snapshots = BoundedContext("Bank", SNAPSHOTS)
     await snapshots.insert_events(events, [stored("a", 2), stored("b", 1)])
     await events.delete(A)
     await events.delete("{Bank/snapshots}/b", forever=True)

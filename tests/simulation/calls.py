@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
-from allsource.client.cluster_map import ClusterMap
+from allsource.client.cluster_map import LeaderCache
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendRequest, PageRead, Request, Result
@@ -44,7 +44,7 @@ class Calls:
         loop: asyncio.AbstractEventLoop,
         gate: InflightLimit,
     ) -> None:
-        self.map = ClusterMap()
+        self.map = LeaderCache()
         self.map.learn_cluster(plan.partitions, {})
         self.is_closed = False
         self._number = number

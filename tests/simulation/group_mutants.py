@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.partition_worker import Progress
+from allsource.client.consuming.partition_worker import HandledPositions
 from allsource.storage.model.events import Event
 
 
@@ -36,7 +36,7 @@ GROUP_MUTANTS = {
     ),
     "group-mark-ahead": (
         "A group's mark passes events that are still being handled",
-        lambda: patch.object(Progress, "position", property(lambda self: self._reached)),
+        lambda: patch.object(HandledPositions, "position", property(lambda self: self._reached)),
     ),
 }
 """By name: what is broken, and how to break it temporarily. The theme `consumed` targets these."""

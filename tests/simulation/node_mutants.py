@@ -11,7 +11,7 @@ from allsource.cluster.protocol.requests import ReadRequest
 from allsource.node.replica.driver import Driver
 from allsource.node.requests import context as contexts
 from allsource.node.requests.context import RequestContext
-from allsource.node.requests.read.reads import Barrier, Reads, _Read
+from allsource.node.requests.read.reads import Barrier, Reads, _BarrierRead
 from allsource.node.requests.write.batcher import Batcher, _Rejection
 from allsource.node.requests.write.log_view import LogView
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
@@ -39,7 +39,7 @@ def _reject_at_once(self: Driver, partition: int, context: Barrier, min_index: i
 
 
 def _read_at_once(self: Driver, partition: int, context: Barrier, min_index: int) -> None:
-    if isinstance(context, _Read):
+    if isinstance(context, _BarrierRead):
         context.confirmed(self.replica.commit_index(partition), ok=True)
     else:
         _read(self, partition, context, min_index)

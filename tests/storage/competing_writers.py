@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from allsource.cli.drill.checks import judge
-from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, Attempt, History, Place, Written
+from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, Acknowledgement, Attempt, History, Written
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.errors import WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
@@ -81,7 +81,7 @@ class CompetingWriters:
             attempt.outcome, attempt.actual = CONFLICT, int(error.details["actual"])
         else:
             attempt.outcome = ACKNOWLEDGED
-            attempt.places = (Place(done.streams[0].last_version, done.first_position),)
+            attempt.places = (Acknowledgement(done.streams[0].last_version, done.first_position),)
         attempt.ended = time.monotonic()
         self.history.add(attempt)
         return attempt.actual if attempt.outcome == CONFLICT else attempt.last_version

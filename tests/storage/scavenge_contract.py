@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.log_repository import _Log
+from allsource.storage.embedded.log_repository import _WrittenLog
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model import deletions, scavenge
 from allsource.storage.model.append import (
@@ -54,7 +54,7 @@ class Writer:
 
     @property
     def log(self):
-        return _Log(self.storage, P, lambda: self.window_start_us)
+        return _WrittenLog(self.storage, P, lambda: self.window_start_us)
 
     def request(self, stream, count=1, marks=()):
         size = self.random.choice((8, 8, 900))
@@ -146,7 +146,7 @@ class Writer:
 
     def summary(self):
         """What scavenging must not change."""
-        storage, log = self.storage, _Log(self.storage, P, lambda: NEVER)
+        storage, log = self.storage, _WrittenLog(self.storage, P, lambda: NEVER)
         return (
             storage.load(P),
             [(storage.head(P, stream), log.head(stream), log.deletion(stream)) for stream in STREAMS],

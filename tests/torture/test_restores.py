@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.cli.drill.checks import judge
-from allsource.cli.drill.history import ACKNOWLEDGED, Attempt, History, Place, Written
+from allsource.cli.drill.history import ACKNOWLEDGED, Acknowledgement, Attempt, History, Written
 from allsource.storage.model.events import Event
 from tests.torture.restores import Backup, judge_restore, surviving
 
@@ -16,7 +16,7 @@ def backup(began):
     for number in range(6):
         partition, place = number % 2, number // 2 + 1
         written = Written(f"s{partition}", bytes([number]) * 16, b"")
-        places = (Place(place, place),)
+        places = (Acknowledgement(place, place),)
         history.add(Attempt("w", partition, None, (written,), number, number + 0.5, ACKNOWLEDGED, places))
         fields = {**dict.fromkeys(Event._fields, 0), **written._asdict()}
         logs[partition].append(Event(**{**fields, "partition": partition, **places[0]._asdict()}))

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from xml.etree.ElementTree import Element
 
 from allsource.cli.drill.history import REJECTED, UNKNOWN
-from allsource.cli.drill.timeline import POLL_S, Span, Timeline
+from allsource.cli.drill.timeline import POLL_S, DrillTimeline, Interval
 from allsource.cli.numbers import percentile
 from allsource.storage.model.printable import printable_lines
 
@@ -57,7 +57,7 @@ class Window(NamedTuple):
         """The position of a time, as an SVG length."""
         return f"{self.share(time):.2%}"
 
-    def columns(self, spans: Iterable[Span]) -> list[tuple[int, int]]:
+    def columns(self, spans: Iterable[Interval]) -> list[tuple[int, int]]:
         """The columns that ordered spans cover, merged where they touch. No span vanishes."""
         runs: list[tuple[int, int]] = []
         for span in spans:
@@ -72,27 +72,27 @@ class Window(NamedTuple):
         return runs
 
 
-class Row(NamedTuple):
+class PartitionRow(NamedTuple):
     """One partition in a chart."""
 
     partition: int
-    leaders: Sequence[Span]
-    outages: Sequence[Span]
+    leaders: Sequence[Interval]
+    outages: Sequence[Interval]
 
 
-def colour(timeline: Timeline, node: str) -> str:
+def colour(timeline: DrillTimeline, node: str) -> str:
     """The CSS class of a node's colour."""
     return f"node-{sorted(timeline.nodes).index(node) % _COLOURS}"
 
 
-def nodes_chart(timeline: Timeline, window: Window) -> Element:
+def nodes_chart(timeline: DrillTimeline, window: Window) -> Element:
     """A bar for each node, interrupted from each of its faults until its restart."""
     parts: list[Element] = []
     bars: list[Element] = []
     for number, node in enumerate(timeline.nodes):
         y = number * _NODE_ROW
         own = [injection for injection in timeline.injections if node in injection.nodes]
-        down = [Span(injection.injected, injection.healed or timeline.end) for injection in own]
+        down = [Interval(injection.injected, injection.healed or timeline.end) for injection in own]
         bars.append(_bars(colour(timeline, node), [(y + 7, [(0, COLUMNS)])], 5))
         bars.append(_bars("down", [(y + 6, window.columns(down))], 7))
         parts.append(_label(node if len(node) <= 7 else f"…{node[-6:]}", y + 13, tag("title", "", node)))
@@ -104,7 +104,7 @@ def nodes_chart(timeline: Timeline, window: Window) -> Element:
     return _chart("When each node was down", height, _stretched(COLUMNS, height, bars), *parts)
 
 
-def leaders_chart(timeline: Timeline, window: Window, rows: Sequence[Row]) -> Element:
+def leaders_chart(timeline: DrillTimeline, window: Window, rows: Sequence[PartitionRow]) -> Element:
     """A bar for each partition in the colours of its leaders, under its times without writes."""
     height = len(rows) * _ROW
     bars = [
@@ -133,7 +133,7 @@ def leaders_chart(timeline: Timeline, window: Window, rows: Sequence[Row]) -> El
     )
 
 
-def _leader_names(row: Row, window: Window, y: int) -> Iterator[Element]:
+def _leader_names(row: PartitionRow, window: Window, y: int) -> Iterator[Element]:
     """The names on a row's longer bars, each after the outage with which its bar begins."""
     for span in row.leaders:
         if window.share(span.end) - window.share(span.start) < _LABEL_SHARE_MIN:
@@ -144,7 +144,7 @@ def _leader_names(row: Row, window: Window, y: int) -> Iterator[Element]:
             yield tag("svg", "", name, x=window.x(start), y=y, width=f"{share:.2%}", height=_ROW)
 
 
-def latency_chart(timeline: Timeline, window: Window, buckets: int) -> Element:
+def latency_chart(timeline: DrillTimeline, window: Window, buckets: int) -> Element:
     """The median and the slowest append by time of completion, on a logarithmic scale."""
     attempts = timeline.history.attempts
     first, last = (

@@ -14,7 +14,7 @@ from allsource.cli.drill.checks import KINDS
 from allsource.cli.drill.history import ACKNOWLEDGED
 from allsource.cli.drill.page.charts import (
     Child,
-    Row,
+    PartitionRow,
     Window,
     colour,
     latency_chart,
@@ -24,7 +24,7 @@ from allsource.cli.drill.page.charts import (
 )
 from allsource.cli.drill.report import INTERRUPTED, Report
 from allsource.cli.drill.rounds import InjectedFault, Round
-from allsource.cli.drill.timeline import Injection, Span, Timeline
+from allsource.cli.drill.timeline import DrillTimeline, Injection, Interval
 from allsource.cli.numbers import percentile, ranges, show_ms
 from allsource.storage.model.printable import pluralize
 
@@ -162,7 +162,9 @@ _STYLE_HASH = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
 _POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; base-uri 'none'; form-action 'none'"
 
 
-def render(report: Report, timeline: Timeline, fault: InjectedFault, parameters: Mapping[str, str]) -> str:
+def render(
+    report: Report, timeline: DrillTimeline, fault: InjectedFault, parameters: Mapping[str, str]
+) -> str:
     """The page. `parameters` describe the drill, by label."""
     kind, word, reason = _verdict(report)
     head = tag(
@@ -237,7 +239,7 @@ def _figures(report: Report) -> Element:
     return _definitions("figures", metrics.items())
 
 
-def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterator[Element]:
+def _charts(report: Report, timeline: DrillTimeline, fault: InjectedFault) -> Iterator[Element]:
     """The whole drill, and then the moments around each fault."""
     whole = Window(0.0, timeline.end)
     median_s = percentile([attempt.ended - attempt.started for attempt in timeline.history.attempts], 50)
@@ -285,14 +287,14 @@ def _charts(report: Report, timeline: Timeline, fault: InjectedFault) -> Iterato
     )
 
 
-def _chosen_rounds(report: Report, timeline: Timeline) -> list[int]:
+def _chosen_rounds(report: Report, timeline: DrillTimeline) -> list[int]:
     """The numbers of the slowest rounds, in order. An unfinished round counts as the slowest."""
     longest = {round_.number: max(_takeovers(round_), default=0.0) for round_ in report.rounds}
     numbers = range(1, len(timeline.injections) + 1)
     return sorted(sorted(numbers, key=lambda number: -longest.get(number, float("inf")))[:ROUNDS_MAX])
 
 
-def _round(report: Report, timeline: Timeline, number: int, past: str, gap_min_s: float) -> Element:
+def _round(report: Report, timeline: DrillTimeline, number: int, past: str, gap_min_s: float) -> Element:
     injection = timeline.injections[number - 1]
     if number <= len(report.rounds):
         round_ = report.rounds[number - 1]
@@ -323,7 +325,7 @@ def _round(report: Report, timeline: Timeline, number: int, past: str, gap_min_s
     )
 
 
-def _led_by(timeline: Timeline, injection: Injection) -> tuple[int, ...]:
+def _led_by(timeline: DrillTimeline, injection: Injection) -> tuple[int, ...]:
     """The partitions that the failed nodes led just before the fault."""
     return tuple(
         partition
@@ -334,8 +336,8 @@ def _led_by(timeline: Timeline, injection: Injection) -> tuple[int, ...]:
 
 
 def _rows(
-    report: Report, timeline: Timeline, partitions: Sequence[int], window: Window, gap_min_s: float
-) -> list[Row]:
+    report: Report, timeline: DrillTimeline, partitions: Sequence[int], window: Window, gap_min_s: float
+) -> list[PartitionRow]:
     """The rows of these partitions, grouped by their first leader."""
     start, end = window.start, window.end
     rows = []
@@ -348,7 +350,7 @@ def _rows(
                     partition, injection.injected, injection.injected + round_.accept_s
                 )
                 outages.append(max(failover, key=_length))
-        rows.append(Row(partition, timeline.leaders(partition), sorted(outages)))
+        rows.append(PartitionRow(partition, timeline.leaders(partition), sorted(outages)))
     return sorted(rows, key=lambda row: row.leaders[0].node if row.leaders else "")
 
 
@@ -408,7 +410,7 @@ def _takeovers(round_: Round) -> list[float]:
     return [round_.takeover[partition] for partition in round_.owned]
 
 
-def _length(span: Span) -> float:
+def _length(span: Interval) -> float:
     return span.end - span.start
 
 

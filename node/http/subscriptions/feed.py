@@ -21,8 +21,7 @@ from allsource.cluster.protocol.subscriptions import (
     span_of,
     span_of_missing,
 )
-from allsource.node.admission.pipeline import Service as Submitter
-from allsource.node.admission.pipeline import UserAdmission
+from allsource.node.admission.pipeline import PortService, UserAdmission
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import RequestSource
@@ -42,7 +41,7 @@ _Place = tuple[EventSource, int]
 """Where a page begins."""
 
 
-class Service(Submitter, Protocol):
+class FeedService(PortService, Protocol):
     """What the feed needs from the node."""
 
     @property
@@ -57,7 +56,7 @@ class ServiceFeed(ClusterFeed):
 
     def __init__(
         self,
-        service: Service,
+        service: FeedService,
         partitions: int,
         context: ConnectionContext,
         user_admission: UserAdmission,

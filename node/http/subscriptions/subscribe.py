@@ -18,11 +18,11 @@ from allsource.node.http.errors import error_body
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIX, TYPES, Query
 from allsource.node.http.submission import EVENT_ENVELOPE_BYTES
-from allsource.node.http.subscriptions.feed import Service, ServiceFeed
+from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.node.http.subscriptions.transports import (
     EVENT_STREAM,
     GRANT_MAX,
-    EventStream,
+    ServerSentEvents,
     SubscriptionTransport,
     WebSocket,
 )
@@ -83,7 +83,7 @@ class Subscriptions:
 
     def __init__(
         self,
-        service: Service,
+        service: FeedService,
         partitions: int,
         callers: Callers | None,
         admission: Admission,
@@ -176,7 +176,7 @@ def _transport_for(request: web.Request, query: Query) -> SubscriptionTransport:
         raise InvalidRequest(
             "query parameter 'grant' is for a WebSocket, whose client can grant more later"
         )
-    return EventStream()
+    return ServerSentEvents()
 
 
 async def _send(

@@ -105,7 +105,7 @@ class Reader:
                 timer.cancel()
 
 
-class EventStream:
+class ServerSentEvents:
     """Server-Sent Events."""
 
     def __init__(self) -> None:

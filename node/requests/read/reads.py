@@ -136,7 +136,7 @@ class Reads:
 
     def linearizable(self, context: RequestContext) -> None:
         """Serve a read at the leader, once its leadership is confirmed."""
-        self._driver.read(context.partition, _Read(self, context), context.min_index)
+        self._driver.read(context.partition, _BarrierRead(self, context), context.min_index)
 
     def local(self, context: RequestContext) -> None:
         """Serve a read from this replica, after waiting for the token's entry if necessary.
@@ -364,7 +364,7 @@ class _ReadQueue:
         return before - len(self.contexts)
 
 
-class _Read:
+class _BarrierRead:
     """A linearizable read that is waiting for its read barrier."""
 
     __slots__ = ("_context", "_reads")

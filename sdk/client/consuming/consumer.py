@@ -20,7 +20,7 @@ from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
-from allsource.client.consuming.store import Access, Store
+from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
 from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_async
@@ -57,7 +57,7 @@ class FilterCheck:
 
     def __init__(
         self,
-        store: Store,
+        store: ConsumerStore,
         options: Options,
         member: str,
         stop: asyncio.Event,

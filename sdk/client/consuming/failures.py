@@ -10,7 +10,7 @@ import asyncio
 import logging
 
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
-from allsource.client.consuming.store import Store
+from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.events import NewEvent
@@ -22,7 +22,7 @@ RECORDING_S = 5.0
 _log = logging.getLogger("allsource.consumer")
 
 
-async def record_failure(store: Store, group: str, partition: int, failure: AllsourceError) -> None:
+async def record_failure(store: ConsumerStore, group: str, partition: int, failure: AllsourceError) -> None:
     """Store a failure. If the cluster does not accept it, that is only logged."""
     event, message = {}, failure.message
     if isinstance(failure, HandlerFailed):

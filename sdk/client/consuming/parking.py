@@ -24,7 +24,7 @@ from itertools import takewhile
 from typing import Any
 
 from allsource.client.consuming.retry import persist
-from allsource.client.consuming.store import Store
+from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
 from allsource.client.unpacking import PartitionEvents
 from allsource.storage.model.entry import Mark
@@ -55,7 +55,7 @@ class Parking:
 
     def __init__(
         self,
-        store: Store,
+        store: ConsumerStore,
         links: str,
         mark: Mark,
         given_up: asyncio.Event | None = None,

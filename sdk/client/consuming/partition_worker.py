@@ -62,7 +62,7 @@ LAST_MARK_S = 2.0
 _log = logging.getLogger("allsource.consumer")
 
 
-class Progress:
+class HandledPositions:
     """The handled positions of one partition, whose events may finish out of order. Every event up to
     `position` is handled or filtered out."""
 
@@ -119,7 +119,7 @@ class PartitionWorker:
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
         self._given_up = asyncio.Event()
         self._is_doubtful = False
-        self._progress = Progress(0)
+        self._progress = HandledPositions(0)
         self._newest = 0
         self._lineage: Lineage = ()
         """The partition's lineage, read before the claim."""
@@ -207,7 +207,7 @@ class PartitionWorker:
             self._member_slots,
         )
         self._update_unchecked()
-        self._progress = Progress(self._claim.position)
+        self._progress = HandledPositions(self._claim.position)
         # After a crash or a skip, a table can be ahead of the mark.
         self._marked = self._claim.position if self._table is None else 0
         try:

@@ -14,7 +14,7 @@ from allsource.storage.subscriptions.group_control import CountLag
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 
-class Store(Protocol):
+class ConsumerStore(Protocol):
     """The methods of `Client` that a consumer uses."""
 
     async def read_mark(self, partition: int, name: str) -> MarkState: ...
@@ -76,7 +76,7 @@ class SendHeartbeat(Protocol):
 class Access(NamedTuple):
     """A consumer's access to its cluster, and to the lock that it shares with the other consumers."""
 
-    store: Store
+    store: ConsumerStore
     feed: Feed
     beat: SendHeartbeat
     count_lag: CountLag

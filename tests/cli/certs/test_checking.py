@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from allsource.cli.certs import issue
 from allsource.cli.certs.files import write_authority, write_pair
-from allsource.cli.certs.issue import Authority, Period, create_authority
+from allsource.cli.certs.issue import Authority, Validity, create_authority
 from allsource.cli.certs.making import new_key, signer_of
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from tests.cli.certs.conftest import Cluster
@@ -30,7 +30,7 @@ RENEW = "allsource certs node"
 def issue_with_validity(cluster: Cluster, begin: int, end: int, authority: Authority | None = None) -> None:
     """Give n1 a certificate whose validity starts and ends the given numbers of days from now."""
     key, whom = new_key(), CertificateSubject("shop", "node", "n1")
-    period = Period(NOW + timedelta(days=begin), NOW + timedelta(days=end))
+    period = Validity(NOW + timedelta(days=begin), NOW + timedelta(days=end))
     signer = authority or signer_of(cluster.places, "nodes")
     chain = issue.issue(signer, key.public_key(), whom, ["127.0.0.1"], period)
     write_pair(*cluster.places.pair("n1"), chain, key)
@@ -38,7 +38,7 @@ def issue_with_validity(cluster: Cluster, begin: int, end: int, authority: Autho
 
 def authority_lasting(days: int) -> Authority:
     """A CA that expires in the given number of days."""
-    period = Period(NOW - timedelta(days=100), NOW + timedelta(days=days))
+    period = Validity(NOW - timedelta(days=100), NOW + timedelta(days=days))
     return create_authority(new_key(), "shop", "nodes", period)
 
 

@@ -14,7 +14,7 @@ import pytest
 from allsource.cluster.protocol import handshake
 from allsource.cluster.protocol.frames import encode_frame
 from allsource.cluster.protocol.kinds import Kind
-from allsource.cluster.protocol.log_formats import NoFormatCheck, Report, Reports
+from allsource.cluster.protocol.log_formats import FormatReport, NoFormatCheck, Reports
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
@@ -237,7 +237,7 @@ def test_a_request_that_the_release_cannot_serve_is_not_sent(log_format: int, re
 def test_a_peer_is_told_from_one_of_0_2_by_its_log_format() -> None:
     class Reporting(NoFormatCheck):
         def reports(self) -> Reports:
-            return {N2.replica_id: Report(N2.incarnation, 3)}
+            return {N2.replica_id: FormatReport(N2.incarnation, 3)}
 
     pair(dialler(), acceptor(formats=Reporting()))[0].request(1, 1000, TRUNCATION)
     with pytest.raises(UpgradeRequired):

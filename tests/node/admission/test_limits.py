@@ -30,7 +30,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.config.schema import AuthSettings
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.users import Limits, User
+from allsource.node.admission.users import User, UserLimits
 from allsource.storage.model.append import append_part
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AllsourceError, Overloaded
@@ -55,7 +55,7 @@ class UserAccounts:
 
     def __init__(self, **limits: int) -> None:
         self.now_us = 0
-        self.user: User | None = User("orders", limits=Limits(**limits))
+        self.user: User | None = User("orders", limits=UserLimits(**limits))
         self.refused: list[str] = []
         self.accounts = Accounts(lambda name: self.user, lambda: self.now_us, self.refused.append)
 
@@ -112,7 +112,7 @@ def test_limits_come_from_the_newest_users_file() -> None:
     account = UserAccounts(events_per_s=1)
     assert account.ask(append_of(10)) == 0
     assert account.ask(append_of(1)) > 0
-    account.user = User("orders", limits=Limits(events_per_s=1000))
+    account.user = User("orders", limits=UserLimits(events_per_s=1000))
     assert account.ask(append_of(1)) == 0
     account.user = User("orders")
     assert account.ask(append_of(5000)) == account.ask(append_of(5000)) == 0

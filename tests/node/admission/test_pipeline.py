@@ -13,7 +13,7 @@ from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.requests import AppendRequest, Pong, ReadMark, ReadStream
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.pipeline import Admission, UserAdmission
-from allsource.node.admission.users import Limits, User
+from allsource.node.admission.users import User, UserLimits
 from allsource.node.http.callers import Unauthorized
 from allsource.storage.model.append import AppendPart, deletion_request
 from allsource.storage.model.chunks import pack_events
@@ -22,7 +22,7 @@ from allsource.storage.model.errors import AccessDenied, AllsourceError, Overloa
 from allsource.storage.model.events import NewEvent
 from tests.node.users import grant
 
-ORDERS = User("orders", grants=(grant("read"),), limits=Limits(inflight=1))
+ORDERS = User("orders", grants=(grant("read"),), limits=UserLimits(inflight=1))
 LONG_MS = 60_000
 
 
@@ -106,7 +106,7 @@ async def test_requests_are_admitted_in_order_of_arrival() -> None:
 
 
 async def test_a_rate_limited_request_releases_its_slot() -> None:
-    limits = Limits(inflight=1, events_per_s=1)
+    limits = UserLimits(inflight=1, events_per_s=1)
     orders = User("orders", grants=(grant("read", "append"),), limits=limits)
     shares = FairShares(lambda: 0, lambda: 0, lambda name: 1)
     accounts = Accounts(lambda name: orders, lambda: 0, lambda limit: None)

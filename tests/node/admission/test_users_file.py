@@ -10,7 +10,7 @@ from allsource.config.document import ConfigFault, Fault
 from allsource.node.admission import file as users_file
 from allsource.node.admission.file import read_users, users_in
 from allsource.node.admission.grants import Grant
-from allsource.node.admission.users import Limits, User, Users, changes
+from allsource.node.admission.users import User, UserLimits, Users, changes
 from tests.node.users import grant, token_of
 
 ONE, TWO = token_of("orders").digest, token_of("orders", 2).digest
@@ -61,7 +61,7 @@ def test_a_file_says_who_may_do_what(tmp_path: Path) -> None:
 
 def test_each_limit_is_optional() -> None:
     text = "{name: a, limits: {inflight: 1024, bytes_per_s: 20MiB}}"
-    assert read(f"- {text}") == [User("a", limits=Limits(inflight=1024, bytes_per_s=20 << 20))]
+    assert read(f"- {text}") == [User("a", limits=UserLimits(inflight=1024, bytes_per_s=20 << 20))]
 
 
 @pytest.mark.parametrize("text", ["", "# nobody yet\n", "[]"])

@@ -11,7 +11,7 @@ from allsource.client import NewEvent
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
-from allsource.cluster.protocol.log_formats import Report, read_reports
+from allsource.cluster.protocol.log_formats import FormatReport, read_reports
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.storage.model.identity import Identity
@@ -39,7 +39,7 @@ class Node:
         self.bootstrap = Bootstrap(self.store, "n1", "r1", founding, incarnation=1, waits=True)
         self.formats = MemberFormats(self.bootstrap, self.store, structlog.get_logger())
 
-    def meet(self, number: int, incarnation: int, **reports: Report) -> None:
+    def meet(self, number: int, incarnation: int, **reports: FormatReport) -> None:
         start = Start(f"r{number}", incarnation, bytes(16))
         self.formats.check(f"n{number}", start, reports)
         self.bootstrap.remember(f"n{number}", start)
@@ -53,7 +53,7 @@ class Node:
 def test_a_peer_reports_a_member_that_is_down_and_a_restart_keeps_that() -> None:
     node = Node()
     assert node.blocked_by() == ["n2", "n3"]
-    node.meet(2, 1, r2=Report(1, 3), r3=Report(5, 3))
+    node.meet(2, 1, r2=FormatReport(1, 3), r3=FormatReport(5, 3))
     node.restart()
     assert node.blocked_by() == []
     assert node.formats.reports().keys() == {"r1", "r2", "r3"}
@@ -61,15 +61,15 @@ def test_a_peer_reports_a_member_that_is_down_and_a_restart_keeps_that() -> None
 
 def test_a_downgrade_blocks_deletion_whatever_older_reports_say() -> None:
     node = Node()
-    node.meet(3, 5, r3=Report(5, 3))
+    node.meet(3, 5, r3=FormatReport(5, 3))
     node.meet(3, 6)
-    node.meet(2, 1, r2=Report(1, 3), r3=Report(5, 3))
+    node.meet(2, 1, r2=FormatReport(1, 3), r3=FormatReport(5, 3))
     assert node.blocked_by() == ["n3"]
 
 
 def test_a_start_that_this_node_met_while_it_was_downgraded_is_unknown() -> None:
     node = Node()
-    node.meet(2, 1, r2=Report(1, 3), r3=Report(1, 3))
+    node.meet(2, 1, r2=FormatReport(1, 3), r3=FormatReport(1, 3))
     node.bootstrap.remember("n2", Start("r2", 2, bytes(16)))
     node.restart()
     assert node.blocked_by() == ["n2"]
@@ -77,7 +77,7 @@ def test_a_start_that_this_node_met_while_it_was_downgraded_is_unknown() -> None
 
 def test_the_first_deletion_excludes_an_old_peer() -> None:
     node, disconnected = Node(), []
-    node.meet(2, 1, r2=Report(1, 3))
+    node.meet(2, 1, r2=FormatReport(1, 3))
     node.meet(3, 1)
     for has_deletions in (False, True, True):
         node.store.has_deletions = has_deletions
@@ -85,13 +85,13 @@ def test_the_first_deletion_excludes_an_old_peer() -> None:
     assert disconnected == [("n3", "version")]
     with pytest.raises(ProtocolError):
         node.meet(3, 1)
-    node.meet(3, 2, r3=Report(2, 3))
+    node.meet(3, 2, r3=FormatReport(2, 3))
     assert node.blocked_by() == []
 
 
 def test_malformed_reports_are_ignored() -> None:
     assert read_reports([1]) == {}
-    assert read_reports({"a": [1, 3, "later"], "b": [1], "c": "13", 4: [1, 3]}) == {"a": Report(1, 3)}
+    assert read_reports({"a": [1, 3, "later"], "b": [1], "c": "13", 4: [1, 3]}) == {"a": FormatReport(1, 3)}
 
 
 async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp_path, monkeypatch) -> None:
