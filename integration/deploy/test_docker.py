@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from integration.deploy.containers import IMAGE, Network, Spec
 from integration.deploy.tools import DEPLOY, ROOT, attempt, output, run, tool, wait_for
@@ -34,6 +36,18 @@ def test_the_build_context_has_every_file_of_the_wheel() -> None:
     folders = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"]
     needed = set(run("git", "ls-files", *folders.values(), *IMAGE.files.values(), cwd=ROOT).split())
     assert needed - set(run("git", "ls-files", *included, cwd=ROOT).split()) == {"config/README.md"}
+
+
+def test_the_image_has_the_libraries_of_every_feature_in_the_tested_versions() -> None:
+    def pins(*locks: str) -> dict[str, str]:
+        text = "".join((ROOT / lock).read_text() for lock in locks)
+        return dict(re.findall(r"^([\w.-]+)==(\S+)", text, re.MULTILINE))
+
+    installed = pins(*re.findall(r"-r (\S+\.lock)", (DEPLOY / "docker/Dockerfile").read_text()))
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    features = extras.keys() - {"all", "compile", "dev"}
+    assert {Requirement(text).name for extra in features for text in extras[extra]} <= installed.keys()
+    assert installed.items() <= pins("scripts/requirements.lock").items()
 
 
 def test_the_compose_cluster_survives_late_names_and_a_new_address(network: Network) -> None:
