@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
@@ -449,10 +450,16 @@ async def purge_backups(world: World, interrupted: bool) -> None:
     oracle.no_file_holds_removed_data(world, dict(files_in(cluster.backups)), removed)
 
 
-async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[str, list[Filter]]:
-    """Abandon the current cluster for another. Returns the filters of the members that were running."""
+async def stop_members(world: World) -> dict[str, list[Filter]]:
+    """Stop the members of all groups. Returns the filters of those that were at work."""
     running = {name: [member.filter for member in oracle.at_work(world, name)] for name in world.groups}
     await asyncio.gather(*[group.stop() for group in world.groups.values()])
+    return running
+
+
+async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[str, list[Filter]]:
+    """Abandon the current cluster for another. Returns the filters of the members that were running."""
+    running = await stop_members(world)
     await world.client.close()
     await world.cluster.remove()
     for name, group in world.groups.items():
@@ -470,6 +477,10 @@ async def restart_members(world: World, running: dict[str, list[Filter]]) -> Non
     await oracle.events_are_readable(world)
     for event in world.model.live():
         event.expired = False  # no policy is in force here
+    await start_members(world, running)
+
+
+async def start_members(world: World, running: dict[str, list[Filter]]) -> None:
     for name, filters in running.items():
         for wanted in filters:
             await join(world, world.groups[name], world.model.filters.get(name, wanted))
@@ -609,6 +620,38 @@ async def import_undelete(world: World) -> None:
         )
         model.events[stored.key], model.streams[event.stream] = stored, Stream(version)
     world.cluster.export.unlink()
+
+
+@step(2)
+async def import_csv(world: World) -> None:
+    """Import shuffled rows with `--sort`, twice. Nothing else may write meanwhile, because the times of a
+    partition never decrease."""
+    model = world.model
+    streams = [name for name in STREAMS if model.streams.get(name, Stream()).state != "closed"]
+    only_if(streams and (model.suspended or not model.policies))
+    only_if(not world.wrong_clock and not model.may_be_postdated)
+    running, first_us = await stop_members(world), world.now_us()
+    events = [new_event(world, TYPES[n % 2], world.random.randbytes(16)) for n in range(6)]
+    history = [(world.random.choice(streams), event, first_us + n) for n, event in enumerate(events)]
+    rows = [
+        f"{stream},{one.type},{UUID(bytes=one.id)},{rfc3339(time_us)},base64,{b64encode(one.data).decode()}"
+        for stream, one, time_us in world.random.sample(history, len(history))
+    ]
+    file = world.directory / "history.csv"
+    file.write_text("\n".join(["stream,type,id,timestamp,encoding,data", *rows]))
+    for count in (len(rows), 0):
+        text = (await world.run("import", file, "--sort")).text
+        require(number_before("events? imported", text) == count, f"{count} rows are new: {text}")
+    found = {(event.stream, event.version): event async for event in world.client.scan()}
+    for stream, event, time_us in history:
+        version = model.streams.get(stream, Stream()).version + 1
+        row = found.get((stream, version))
+        is_next = row and (row.id, row.timestamp_us) == (event.id, time_us)
+        require(is_next, f"{stream} version {version} is not the row of {rfc3339(time_us)}")
+        place = row.partition, row.position
+        stored = Stored(event.id, stream, version, event.type, event.data, *place, time_us, world.step)
+        model.events[stored.key], model.streams[stream] = stored, Stream(version)
+    await start_members(world, running)
 
 
 @step(1)

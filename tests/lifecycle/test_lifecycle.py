@@ -15,7 +15,8 @@ EVERY_STEP = parse("""
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     retry_append(0, False); backup(False); import_again(False); pass_time(); pass_time();
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
-    import_undelete(); break_clock(0, -86400); kill_node(1); scavenge(); fix_clock(); restart_node();
+    import_undelete(); import_csv();
+    break_clock(0, -86400); kill_node(1); scavenge(); fix_clock(); restart_node();
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
     stop_member('search', True); resume_policies(); delete_group('search'); migrate(); subscribe('orders');
