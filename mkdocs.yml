@@ -51,6 +51,7 @@ nav:
       - Drills: operating/drills.md
       - Membership: operating/membership.md
       - Backup and restore: operating/backup-and-restore.md
+      - Backups in S3: operating/s3.md
       - Retention: operating/retention.md
       - Scavenging: operating/scavenging.md
       - Export and import: operating/export-import.md

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 
 import boto3
@@ -16,9 +15,10 @@ from allsource.cli.control.ports import free_ports
 from allsource.config.load import load_settings
 from integration.deploy.tools import tool, wait_for
 from tests.support.backups import Site, events_of
+from tests.support.s3 import KEY, SECRET, use_endpoint
 from tests.support.trading import command, running
 
-KEY, SECRET, BUCKET = "test-key", "test-secret", "backups"
+BUCKET = "backups"
 
 
 @pytest.fixture
@@ -28,19 +28,7 @@ def s3(tmp_path, monkeypatch):
     folder.mkdir()
     names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
-    for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
-        monkeypatch.delenv(name)
-    for name, value in {
-        "AWS_ACCESS_KEY_ID": KEY,
-        "AWS_SECRET_ACCESS_KEY": SECRET,
-        "AWS_DEFAULT_REGION": "us-east-1",
-        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}",
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "AWS_CONFIG_FILE": str(folder / "no-config"),
-        "AWS_SHARED_CREDENTIALS_FILE": str(folder / "no-credentials"),
-        "BOTO_CONFIG": str(folder / "no-config"),
-    }.items():
-        monkeypatch.setenv(name, value)
+    use_endpoint(monkeypatch, f"http://127.0.0.1:{ports['s3.port']}", folder)
     user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
     options = {
@@ -90,6 +78,7 @@ async def test_a_cluster_is_backed_up_to_s3_and_restored(s3, tmp_path, capsys, m
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     site = Site(tmp_path, capsys)
     site.dest = f"s3://{BUCKET}/shop/"
+    s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
     async with running(load_settings(site.old)) as nodes, nodes.client() as site.client:
         taken = []
         for options in ((), ("--full",), ()):
@@ -100,7 +89,22 @@ async def test_a_cluster_is_backed_up_to_s3_and_restored(s3, tmp_path, capsys, m
         events = await events_of(site.client)
     assert [one["copied_bytes"] == one["size_bytes"] for one in taken] == [True, True, False]
 
-    assert site.command("backup", "prune", site.dest, "--yes")[1]["files"] == 4
+    prune = "backup", "prune", site.dest, "--yes"
+    assert site.command(*prune, "--dry-run")[1]["retained"]["versions"] == 4
+    upload = {"Bucket": BUCKET, "Key": "shop/segments/being-copied"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    status, said = site.command(*prune)
+    assert status == 0, said
+    assert (said["files"], said["may_hold_deleted"]) == (4, True)
+    assert said["retained"] == {
+        "versions": 4,
+        "size_bytes": said["size_bytes"],
+        "uploads": 1,
+        "unknown": [],
+    }
+    s3.abort_multipart_upload(**upload)
+    said = site.command(*prune, "--purge-versions")[1]
+    assert (said["purged_versions"], said["may_hold_deleted"]) == (4, False)
     assert [one["id"] for one in site.command("backup", "list", site.dest)[1]["backups"]] == [
         taken[2]["id"]
     ]

@@ -1,7 +1,9 @@
 """`allsource backup`: copies the logs of a running cluster to a directory or to S3.
 
     manifest     the files of a backup: segments, and the manifest that lists them
-    stores       files in a directory or in an S3 bucket
+    stores       what a destination provides, and the one in a directory
+    bucket       the destination in S3, with its archived objects and noncurrent versions
+    s3_client    requests to S3: retries and error messages
     archive      the backups at one destination: lists, verifies and prunes them
     copying      takes a backup
     restoring    chooses a backup and a restore point, for `allsource restore`

@@ -9,10 +9,12 @@ one of the two sees the other.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from secrets import token_hex
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from allsource.cli.backup.manifest import (
     BACKUPS,
@@ -26,14 +28,16 @@ from allsource.cli.backup.manifest import (
     deleted_since,
     encode_manifest,
 )
-from allsource.cli.backup.stores import open_store
+from allsource.cli.backup.stores import S3, Archival, Archived, Directory, Refused, Retained, Store
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
+from allsource.storage.model.printable import pluralize
 from allsource.storage.model.times import as_microseconds, read_time
 
 _MANIFEST = re.compile(rf"\w+/({ID})\.json")
 _SEGMENT = re.compile(rf"{SEGMENTS}/\.?({ID})-[0-9]+-[0-9]+\.log(\.\w+)?")
 """Also matches the temporary file that a killed command leaves."""
+_T = TypeVar("_T")
 
 
 class Pruning(NamedTuple):
@@ -52,6 +56,29 @@ class Remains(NamedTuple):
     """Whether they may hold the data of a deletion that one of them contains."""
     clean_before_us: int
     """They hold no data that was deleted before this time. 0 if there is no such time."""
+
+
+class Findings(NamedTuple):
+    """What `verify` has found in one backup."""
+
+    faults: list[str]
+    archived: list[str]
+    """The files that it could not read, and so has not verified."""
+
+
+def open_store(destination: str) -> Store:
+    """The store at a path or an `s3://` URL. Nothing is created. Raises `InvalidRequest`."""
+    if destination.startswith(S3):
+        bucket, _, prefix = destination.removeprefix(S3).partition("/")
+        if bucket:
+            try:
+                from allsource.cli.backup.bucket import Bucket
+            except ImportError:
+                raise InvalidRequest("backups in S3 need the package boto3: pip install boto3") from None
+            return Bucket(bucket, prefix.strip("/"))
+    elif destination and "://" not in destination and not destination.startswith("s3:"):
+        return Directory(Path(destination))
+    raise InvalidRequest(f"{destination!r} is neither a directory nor a URL like s3://BUCKET/PREFIX")
 
 
 class Archive:
@@ -92,7 +119,13 @@ class Archive:
     def manifest(self, backup_id: str, folder: str = BACKUPS) -> Manifest:
         """Raises `Corrupt`."""
         name = f"{folder}/{backup_id}.json"
-        return decode_manifest(name, self.store.read(name))
+        return self._read(name, partial(decode_manifest, name))
+
+    def _read(self, name: str, decode: Callable[[bytes], _T]) -> _T:
+        """Read a file a second time before calling it corrupt, because the transfer may be at fault."""
+        with suppress(Corrupt):
+            return decode(self.store.read(name))
+        return decode(self.store.read(name))
 
     def save(self, manifest: Manifest, folder: str) -> None:
         """Write a manifest."""
@@ -107,7 +140,7 @@ class Archive:
     def entries(self, segment: Segment) -> Iterator[Entry]:
         """The verified entries of a segment. Raises `Corrupt`."""
         try:
-            return decode_segment(segment, self.store.read(segment.name))
+            return self._read(segment.name, partial(decode_segment, segment))
         except FileNotFoundError:
             raise Corrupt(f"{segment.name} is missing") from None
 
@@ -119,25 +152,34 @@ class Archive:
                 fault = "has the wrong size" if segment.name in sizes else "is missing"
                 raise Corrupt(f"{segment.name} in {self.destination} {fault}; {advice}")
 
-    def verify(self, ids: Iterable[str], progress: Callable[[int, float], None]) -> dict[str, list[str]]:
-        """Read everything that these backups need, and return the faults of each. `progress` receives the
+    def archived(self, segments: Iterable[Segment]) -> dict[str, Archival]:
+        """By name, those of the segments that are in an archive storage class. This reads none of them."""
+        return self.store.archived(SEGMENTS, {segment.name for segment in segments})
+
+    def verify(self, ids: Iterable[str], progress: Callable[[int, float], None]) -> dict[str, Findings]:
+        """Read everything that these backups need, and return the findings of each. `progress` receives the
         number of positions in each segment, and the completed fraction."""
-        faults: dict[str, list[str]] = {}
+        findings: dict[str, Findings] = {}
         users: dict[Segment, list[str]] = {}
         for backup_id in ids:
-            faults[backup_id] = []
+            findings[backup_id] = Findings([], [])
             try:
                 for segment in self.manifest(backup_id).segments():
                     users.setdefault(segment, []).append(backup_id)
             except Corrupt as error:
-                faults[backup_id].append(error.message)
+                findings[backup_id].faults.append(error.message)
+            except Archived:
+                findings[backup_id].archived.append(f"{BACKUPS}/{backup_id}.json")
         for number, (segment, backups) in enumerate(users.items(), 1):
             try:
                 progress(sum(entry.count for entry in self.entries(segment)), number / len(users))
             except Corrupt as error:
                 for backup_id in backups:
-                    faults[backup_id].append(error.message)
-        return faults
+                    findings[backup_id].faults.append(error.message)
+            except Archived:
+                for backup_id in backups:
+                    findings[backup_id].archived.append(segment.name)
+        return findings
 
     # -- pruning
 
@@ -159,10 +201,46 @@ class Archive:
         for folder, ids in ((BACKUPS, plan.backups), (UNFINISHED, plan.unfinished)):
             for backup_id in ids:
                 self.discard(backup_id, folder)
+        self._check_gone(BACKUPS, [f"{BACKUPS}/{backup_id}.json" for backup_id in plan.backups])
         files = self._unused((), ())
-        for name in files:
-            self.store.remove(name)
+        self._remove_all([(name, "") for name in files], "file")
+        self._check_gone(SEGMENTS, files)
         return plan._replace(files=files)
+
+    def _check_gone(self, folder: str, names: Collection[str]) -> None:
+        if listed := sorted(self.store.sizes(folder).keys() & set(names)):
+            raise OSError(
+                f"{self.destination} still lists {pluralize(len(listed), 'removed file')}, such as"
+                f" {listed[0]}, so deleted data may remain. If they are older than the bucket's versioning,"
+                " remove their versions with the store's own tools. Then run the command again"
+            )
+
+    def retained(self, removing: Collection[str] = ()) -> Retained:
+        """What the store keeps of removed segments, and would keep if these were removed too."""
+        retained = self.store.retained(SEGMENTS, removing)
+        return retained._replace(
+            versions=[one for one in retained.versions if _SEGMENT.fullmatch(one.name)]
+        )
+
+    def purge_versions(self) -> int:
+        """Remove the noncurrent versions of removed segments, and return their number."""
+        versions = [(version.name, version.id) for version in self.retained().versions if version.id]
+        self._remove_all(versions, "noncurrent version")
+        return len(versions)
+
+    def _remove_all(self, files: Collection[tuple[str, str]], noun: str) -> None:
+        """Remove these names or versions. A locked one does not keep the others from being removed."""
+        refusals = []
+        for name, version in files:
+            try:
+                self.store.remove(name, version)
+            except Refused as refusal:
+                refusals.append(refusal)
+        if refusals:
+            raise OSError(
+                f"{self.destination} keeps {len(refusals):,} of the {pluralize(len(files), noun)} to"
+                f" remove, which may hold deleted data: {refusals[0]}"
+            )
 
     def remains(self, plan: Pruning) -> Remains:
         """Judge the files that a plan keeps, before or after it is carried out. This reads no segment."""
@@ -201,6 +279,16 @@ class Archive:
             for name, size in sizes.items()
             if name not in used and (match := _SEGMENT.fullmatch(name)) and match[1] not in running
         }
+
+
+def describe_archived(files: Mapping[str, Archival]) -> str:
+    """For a message: how many files are archived, where, and whether they can be read now."""
+    classes = " and ".join(sorted({file.storage_class for file in files.values()}))
+    what = f"{pluralize(len(files), 'archived file')} in {classes}"
+    expiries = [file.readable_until for file in files.values() if file.readable_until]
+    if len(expiries) == len(files):
+        return f"{what}, readable only until {min(expiries)}"
+    return f"{what}, of which {len(files) - len(expiries):,} cannot be read now"
 
 
 def id_after(newest: str | None) -> str:

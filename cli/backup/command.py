@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 import click
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.backup.archive import Archive, Remains
+from allsource.cli.backup.archive import Archive, Findings, Pruning, Remains, describe_archived
 from allsource.cli.backup.copying import take_backup
 from allsource.cli.backup.manifest import BACKUPS, Manifest, deleted_since
+from allsource.cli.backup.stores import Archival, Archived, Retained
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import duration
@@ -44,7 +45,7 @@ def backup() -> None:
     """Back up a running cluster to a directory or to S3.
 
     `allsource backup DEST` is short for `allsource backup create DEST`. DEST is a directory or
-    s3://BUCKET/PREFIX. S3 needs the extra `s3`, and takes its credentials and endpoint from the usual
+    s3://BUCKET/PREFIX. S3 needs the package boto3, and takes its credentials and endpoint from the usual
     places, such as $AWS_PROFILE and $AWS_ENDPOINT_URL. `allsource restore DEST` builds a new cluster from a
     backup.
     """
@@ -54,8 +55,13 @@ def backup() -> None:
 @target_options
 @_destination
 @click.option("--full", is_flag=True, help="Copy everything again, and depend on no earlier backup.")
+@click.option(
+    "--allow-archived",
+    is_flag=True,
+    help="Continue a chain that has files in an archive storage class, instead of beginning a new one.",
+)
 @json_option()
-def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
+def create(target: Target, destination: str, full: bool, allow_archived: bool, as_json: bool) -> int:
     """Take a backup while the cluster serves.
 
     The backup is the cluster at one instant, with everything that was acknowledged before the command
@@ -68,11 +74,18 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
     """
     archive = Archive(destination)
     with showing("copied", "positions") as line:
-        taken = run_loop(take_backup(target, archive, full=full, progress=line.passed))
+        taken = run_loop(
+            take_backup(target, archive, full=full, progress=line.passed, allow_archived=allow_archived)
+        )
     summary = _summary(taken.manifest)
     may_hold_deleted = deleted_since([taken.manifest]) is not None
+    archived = archive.archived(taken.manifest.segments())
     if as_json:
-        copied = {"copied_bytes": taken.copied_bytes, "resumed": taken.resumed}
+        copied = {
+            "copied_bytes": taken.copied_bytes,
+            "resumed": taken.resumed,
+            "archived_files": len(archived),
+        }
         echo_json({**summary, **copied, "may_hold_deleted": may_hold_deleted})
     else:
         say(
@@ -80,6 +93,7 @@ def create(target: Target, destination: str, full: bool, as_json: bool) -> int:
             f" {_mib(summary['size_bytes'])} MiB in {destination}, of which {_mib(taken.copied_bytes)} MiB"
             " were copied now"
         )
+    _warn_of_archived("this backup", archived)
     if may_hold_deleted and (full or taken.resumed):
         note(f"warning: this backup may hold deleted data. {_TO_REMOVE_IT}")
     return 0
@@ -137,19 +151,35 @@ def list_backups(destination: str, as_json: bool) -> int:
 
     The backups of one chain share files. A chain begins with a full backup. The size counts everything that
     a restore of the backup reads. Each event has a position, and so has each system record and each deleted
-    event.
+    event. A backup is shown as archived if a restore would have to wait for an archive storage class.
     """
     archive, backups = Archive(destination), list[dict[str, Any]]()
+    manifests: dict[str, Manifest] = {}
     for backup_id, folder in archive.history():
         try:
+            manifests[backup_id] = archive.manifest(backup_id, folder)
             state = "complete" if folder == BACKUPS else "unfinished"
-            backups.append({**_summary(archive.manifest(backup_id, folder)), "state": state})
+            backups.append({**_summary(manifests[backup_id]), "state": state})
         except Corrupt:
             backups.append({"id": backup_id, "state": "damaged"})
+        except Archived:
+            backups.append({"id": backup_id, "state": "archived"})
         except FileNotFoundError:  # another command has just completed or removed it
             continue
+    archived = archive.archived(
+        segment for manifest in manifests.values() for segment in manifest.segments()
+    )
+    for summary in backups:
+        if manifest := manifests.get(summary["id"]):
+            own = [archived[segment.name] for segment in manifest.segments() if segment.name in archived]
+            summary["archived_files"] = len(own)
+            if summary["state"] == "complete" and not all(file.readable_until for file in own):
+                summary["state"] = "archived"
+    _warn_of_archived("a backup", archived)
     if as_json:
-        echo_json({"backups": backups})
+        echo_json(
+            {"backups": backups, "archived": {name: file._asdict() for name, file in archived.items()}}
+        )
     elif backups:
         echo_table(
             "",
@@ -169,26 +199,42 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     """Read every file of the backups in DEST, and check it.
 
     The exit status is 1 if a file is missing or damaged. Take a backup with --full then, because later
-    incremental backups would depend on that file.
+    incremental backups would depend on that file. It is also 1 if a file is archived and cannot be read.
     """
     archive = Archive(destination)
     ids = archive.complete(wanted)
     with showing("verified", "positions") as line:
-        faults = archive.verify([wanted] if wanted else ids, line.passed)
-    if wanted is None:
-        faults |= {backup_id: [f"{BACKUPS}/{backup_id}.json is missing"] for backup_id in archive.lost()}
-    is_intact = not any(faults.values())
+        findings = archive.verify([wanted] if wanted else ids, line.passed)
+    intact = [backup_id for backup_id, found in findings.items() if not any(found)]
+    for backup_id in intact[-1:]:  # it may have been read from temporary copies
+        _warn_of_archived(f"backup {backup_id}", archive.archived(archive.manifest(backup_id).segments()))
+    for backup_id in archive.lost() if wanted is None else ():
+        findings[backup_id] = Findings([f"{BACKUPS}/{backup_id}.json is missing"], [])
+    is_intact = len(intact) == len(findings)
     if as_json:
-        echo_json(
-            {
-                "ok": is_intact,
-                "backups": [{"id": backup_id, "faults": faults[backup_id]} for backup_id in faults],
-            }
-        )
+        backups = [{"id": backup_id, **found._asdict()} for backup_id, found in findings.items()]
+        echo_json({"ok": is_intact, "backups": backups})
     else:
-        for backup_id, problems in faults.items():
-            say(f"backup {backup_id} is {'damaged: ' + '; '.join(problems) if problems else 'intact'}")
+        for backup_id, found in findings.items():
+            say(f"backup {backup_id} is {_verdict(found)}")
     return int(not is_intact)
+
+
+def _verdict(found: Findings) -> str:
+    unread = [f"{pluralize(len(found.archived), 'archived file')} cannot be read now"] * bool(
+        found.archived
+    )
+    if found.faults:
+        return f"damaged: {'; '.join(found.faults + unread)}"
+    return f"not verified: {unread[0]}" if unread else "intact"
+
+
+def _warn_of_archived(subject: str, archived: Mapping[str, Archival]) -> None:
+    if archived:
+        note(
+            f"warning: {subject} needs {describe_archived(archived)}. Restoring an archived file in the"
+            " bucket can take hours"
+        )
 
 
 def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
@@ -214,49 +260,108 @@ def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None
     "before_us",
     metavar="TIME",
     callback=microseconds_of,
-    help="Exit with status 1 if the kept backups may hold data that was deleted before this time.",
+    help="Exit with status 1 if DEST may still hold data that was deleted before this time.",
+)
+@click.option(
+    "--purge-versions",
+    is_flag=True,
+    help="In a bucket with versioning, also remove the noncurrent versions of removed files, for good.",
 )
 @dry_run_option("what would be removed")
 @yes_option
 @json_option()
 def prune(
-    destination: str, keep: int, before_us: int | None, dry_run: bool, yes: bool, as_json: bool
+    destination: str,
+    keep: int,
+    before_us: int | None,
+    purge_versions: bool,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> int:
     """Remove old backups from DEST, and the files that only they need.
 
     An incremental backup needs the files of the earlier backups in its chain. So space is freed, and
     deleted events leave DEST, only when a whole chain goes. Take a backup with --full to begin a new chain.
-    The command reports whether the kept backups may still hold deleted data.
+    The command reports whether the kept backups may still hold deleted data, and what a bucket keeps of
+    removed files.
     """
     archive = Archive(destination)
     plan = archive.plan_pruning(keep)
-
-    def summary() -> str:
-        return (
-            f"{len(plan.backups)} complete and {pluralize(len(plan.unfinished), 'unfinished backup')}, and"
-            f" {pluralize(len(plan.files), 'file')} with {_mib(sum(plan.files.values()))} MiB"
-        )
-
-    if any(plan) and not dry_run:
+    kept = map(archive.manifest, archive.complete()[-keep:])
+    archived = archive.archived(segment for manifest in kept for segment in manifest.segments())
+    _warn_of_archived("a kept backup", archived)
+    retained, purged = archive.retained(plan.files), 0
+    if purge_versions:
+        staying = [version for version in retained.versions if not version.id]
+        retained, purged = retained._replace(versions=staying), len(retained.versions) - len(staying)
+    if (any(plan) or purged) and not dry_run:
         if not yes:
-            note(f"this removes {summary()}")
+            note(f"this removes {_removal(plan, purged)}")
             confirm("Remove them?")
         plan = archive.prune(plan)
-    remains = archive.remains(plan)
+        purged = archive.purge_versions() if purge_versions else 0
+        retained = archive.retained()
+    in_backups = archive.remains(plan)
+    remains = Remains(True, 0) if any(retained) else in_backups
     if as_json:
-        sizes = {"files": len(plan.files), "size_bytes": sum(plan.files.values())}
-        removed = {"backups": plan.backups, "unfinished": plan.unfinished, **sizes}
-        time = rfc3339(remains.clean_before_us) if remains.clean_before_us else None
-        kept = {"may_hold_deleted": remains.may_hold_deleted, "clean_before": time}
-        echo_json({"dry_run": dry_run, **removed, **kept})
-    else:
-        say(f"{'would remove' if dry_run else 'removed'} {summary()}")
-        say(_describe(remains))
-    if before_us is not None and before_us > remains.clean_before_us:
-        raise click.ClickException(
-            f"the kept backups may hold data that was deleted before {rfc3339(before_us)}. {_TO_REMOVE_IT}"
+        echo_json(
+            {
+                "dry_run": dry_run,
+                "backups": plan.backups,
+                "unfinished": plan.unfinished,
+                "files": len(plan.files),
+                "size_bytes": sum(plan.files.values()),
+                "purged_versions": purged,
+                "archived_files": len(archived),
+                "may_hold_deleted": remains.may_hold_deleted,
+                "clean_before": rfc3339(remains.clean_before_us) if remains.clean_before_us else None,
+                "retained": {
+                    "versions": len(retained.versions),
+                    "size_bytes": sum(version.size for version in retained.versions),
+                    "uploads": retained.uploads,
+                    "unknown": retained.unknown,
+                },
+            }
         )
+    else:
+        say(f"{'would remove' if dry_run else 'removed'} {_removal(plan, purged)}")
+        for text in (_describe(in_backups), *_describe_retained(retained, dry_run=dry_run)):
+            say(text)
+    if before_us is not None and before_us > remains.clean_before_us:
+        data = f"may hold data that was deleted before {rfc3339(before_us)}"
+        if before_us > in_backups.clean_before_us:
+            raise click.ClickException(f"the kept backups {data}. {_TO_REMOVE_IT}")
+        raise click.ClickException(f"the bucket {data}, outside the kept backups")
+    if purge_versions and (retained.versions or retained.unknown):
+        raise click.ClickException("--purge-versions cannot make sure that no removed file stays")
     return 0
+
+
+def _removal(plan: Pruning, purged: int) -> str:
+    versions = f", and {pluralize(purged, 'noncurrent version')}" if purged else ""
+    return (
+        f"{len(plan.backups)} complete and {pluralize(len(plan.unfinished), 'unfinished backup')}, and"
+        f" {pluralize(len(plan.files), 'file')} with {_mib(sum(plan.files.values()))} MiB{versions}"
+    )
+
+
+def _describe_retained(retained: Retained, *, dry_run: bool) -> Iterator[str]:
+    if versions := retained.versions:
+        purge = ", or pass --purge-versions" if all(version.id for version in versions) else ""
+        size = _mib(sum(version.size for version in versions))
+        yield (
+            f"the bucket {'would keep' if dry_run else 'keeps'} {size} MiB of removed files in"
+            f" {pluralize(len(versions), 'noncurrent version')}, which may hold deleted data. Let a"
+            f" lifecycle rule expire the versions{purge}"
+        )
+    if retained.uploads:
+        yield (
+            f"the bucket keeps {pluralize(retained.uploads, 'unfinished multipart upload')} of another"
+            " program among the backups' files, which may hold deleted data. Abort the uploads"
+        )
+    for reason in retained.unknown:
+        yield f"it is unknown whether the bucket keeps removed data: {reason}"
 
 
 def _describe(remains: Remains) -> str:

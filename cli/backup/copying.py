@@ -19,7 +19,7 @@ import aiohttp
 import msgspec
 
 from allsource.cli.admin import AdminClient, AdminError
-from allsource.cli.backup.archive import Archive, id_after
+from allsource.cli.backup.archive import Archive, describe_archived, id_after
 from allsource.cli.backup.manifest import (
     BACKUPS,
     UNFINISHED,
@@ -29,6 +29,7 @@ from allsource.cli.backup.manifest import (
     encode_segment,
     may_be_rewritten,
 )
+from allsource.cli.backup.stores import Archived
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import find_cut
 from allsource.cli.output import note
@@ -63,7 +64,12 @@ class _NodeFailed(Exception):
 
 
 async def take_backup(
-    target: Target, archive: Archive, *, full: bool, progress: Callable[[int, float | None], None]
+    target: Target,
+    archive: Archive,
+    *,
+    full: bool,
+    progress: Callable[[int, float | None], None],
+    allow_archived: bool = False,
 ) -> Taken:
     """Add a backup to the archive. `progress` receives the number of positions in each page, and the
     completed fraction. Raises `AllsourceError` or `OSError`; what was copied by then is kept for the next
@@ -71,7 +77,9 @@ async def take_backup(
     async with AsyncExitStack() as stack:
         try:
             nodes, empty = await _connect(target, stack)
-            manifest, resumed = await asyncio.to_thread(_begin, archive, empty, full=full)
+            manifest, resumed = await asyncio.to_thread(
+                _begin, archive, empty, full=full, allow_archived=allow_archived
+            )
         except BaseException:
             if full:
                 note("allsource: the full backup has not begun; repeat the command with --full")
@@ -101,14 +109,14 @@ async def _connect(target: Target, stack: AsyncExitStack) -> tuple[_Nodes, Manif
     return nodes, Manifest("", status.cluster, described["cluster_id"], status.founding_id, "", "", logs)
 
 
-def _begin(archive: Archive, empty: Manifest, *, full: bool) -> tuple[Manifest, str]:
-    """Store the unfinished manifest of a new backup, which continues the newest one unless `full`. Also
-    returns the id of that one if it is unfinished."""
+def _begin(archive: Archive, empty: Manifest, *, full: bool, allow_archived: bool) -> tuple[Manifest, str]:
+    """Store the unfinished manifest of a new backup, which continues the newest one unless `full` or that
+    one is archived. Also returns the id of that one if it is unfinished."""
+    _check_same_cluster(archive, empty, warns=True)
     while True:
         history = archive.history()
         backup_id = id_after(history[-1][0] if history else None)
         manifest = msgspec.structs.replace(empty, id=backup_id, chain=backup_id)
-        _check_same_cluster(archive, manifest)
         if full or not history:
             archive.save(manifest, UNFINISHED)
             return manifest, ""
@@ -118,9 +126,20 @@ def _begin(archive: Archive, empty: Manifest, *, full: bool) -> tuple[Manifest, 
             continue
         except Corrupt as error:
             raise Corrupt(f"{error.message}; {_TAKE_FULL}") from None
+        except Archived:
+            note("allsource: the manifest of the newest backup is archived, so this one begins a new chain")
+            full = True
+            continue
         if not base.is_of(manifest.cluster_id, manifest.founding_id):
             raise _another_cluster(archive, base)
         archive.check_present(base.segments(), _TAKE_FULL)
+        if not allow_archived and (archived := archive.archived(base.segments())):
+            note(
+                f"allsource: the newest backup needs {describe_archived(archived)}, so this one begins a"
+                " new chain; --allow-archived would continue the old one"
+            )
+            full = True
+            continue
         manifest.chain, manifest.logs = base.chain, base.logs
         archive.save(manifest, UNFINISHED)
         if base.id in dict(archive.history()):  # so a `prune` that removes it sees this manifest
@@ -150,13 +169,19 @@ def _newest(archive: Archive) -> str:
     return max(archive.ids(), default="")
 
 
-def _check_same_cluster(archive: Archive, manifest: Manifest) -> None:
+def _check_same_cluster(archive: Archive, manifest: Manifest, *, warns: bool = False) -> None:
+    is_archived = False
     for backup_id in reversed(archive.ids()):
-        with suppress(Corrupt, FileNotFoundError):
+        try:
             other = archive.manifest(backup_id)
-            if not other.is_of(manifest.cluster_id, manifest.founding_id):
-                raise _another_cluster(archive, other)
-            return
+        except (Corrupt, FileNotFoundError, Archived) as error:
+            is_archived |= isinstance(error, Archived)
+            continue
+        if not other.is_of(manifest.cluster_id, manifest.founding_id):
+            raise _another_cluster(archive, other)
+        return
+    if is_archived and warns:
+        note(f"warning: the manifests in {archive.destination} are archived, and may be another cluster's")
 
 
 def _another_cluster(archive: Archive, other: Manifest) -> InvalidRequest:

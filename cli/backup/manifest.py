@@ -179,9 +179,13 @@ def encode_segment(
 
 
 def decode_segment(segment: Segment, content: bytes) -> Iterator[Entry]:
-    """The verified entries of a segment file. Raises `Corrupt`."""
+    """The verified entries of a segment file. Raises `Corrupt`, for the file's checksum at once."""
     if sha256(content).hexdigest() != segment.sha256:
         raise Corrupt(f"{segment.name} fails its checksum")
+    return _entries_in(content)
+
+
+def _entries_in(content: bytes) -> Iterator[Entry]:
     at = 0
     while at < len(content):
         start = at + _LENGTH.size

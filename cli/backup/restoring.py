@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice, takewhile
 
-from allsource.cli.backup.archive import Archive
+from allsource.cli.backup.archive import Archive, describe_archived
 from allsource.cli.backup.manifest import LogEnd, Manifest, Segment
+from allsource.cli.backup.stores import Archived
 from allsource.cli.numbers import ranges
 from allsource.storage.files.format import Format
 from allsource.storage.model.entry import GAP, Entry, NewAppend
@@ -35,8 +36,8 @@ class BackupRestore(Restore):
         undelete: bool,
         progress: Callable[[int, float | None], None],
     ) -> None:
-        """Changes nothing. Raises `InvalidRequest` for a point that cannot or must not be restored, and
-        `Corrupt`."""
+        """Changes nothing. Raises `InvalidRequest` for a point that cannot or must not be restored,
+        `Corrupt`, and `Archived`."""
         self._archive = archive
         self._progress = progress
         self._events_read = 0
@@ -48,6 +49,7 @@ class BackupRestore(Restore):
         partitions = range(len(manifest.logs))
         self.source = Format(manifest.cluster_id, "", "", len(partitions), manifest.taken)
         self.origin = f"backup {manifest.id} of cluster {manifest.cluster_id!r}"
+        self._check_readable(until_us)
         self._ends = [self._end(partition, until_us) for partition in partitions]
         ends = tuple(end.index for end in self._ends)
         if until_us is None or ends == tuple(manifest.end(partition).index for partition in partitions):
@@ -82,6 +84,23 @@ class BackupRestore(Restore):
             return self._archive.manifest(ids[-1])
         except Corrupt as error:
             raise Corrupt(f"{error.message}; {_ADVICE}") from None
+
+    def _check_readable(self, until_us: int | None) -> None:
+        """Restoring an archived file takes hours, so the operator must learn of all of them at once."""
+        needed = [
+            segment
+            for log in self.manifest.logs
+            for number, segment in enumerate(log)
+            if until_us is None or not number or log[number - 1].end.timestamp_us <= until_us
+        ]
+        if archived := self._archive.archived(needed):
+            problem = f"backup {self.manifest.id} needs {describe_archived(archived)}"
+            if not all(file.readable_until for file in archived.values()):
+                raise Archived(
+                    f"{problem}. Restore them in the bucket (RestoreObject), and wait until that is"
+                    " complete. `allsource backup list DEST --json` names them. Nothing was changed"
+                )
+            self.warnings.append(problem)
 
     def _end(self, partition: int, until_us: int | None) -> LogEnd:
         """The last entry of a partition that is not after `until_us`, or the gap that follows it."""

@@ -6,16 +6,55 @@ A name is `FOLDER/FILE`. All calls block, may be made from several threads, and 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from allsource.cli.atomic_file import NewFile, put
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE, fsync_directory
 from allsource.storage.model.errors import InvalidRequest
 
 S3 = "s3://"
+
+
+class Archived(OSError):
+    """A file is in an archive storage class, and cannot be read until the store has restored a copy."""
+
+
+class Refused(OSError):
+    """The store has rejected a request with the error `code`, and would do so again."""
+
+    def __init__(self, message: str, code: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Archival(NamedTuple):
+    """The state of a file in an archive storage class."""
+
+    storage_class: str
+    readable_until: str | None = None
+    """When its temporary copy expires, in RFC 3339. None if it has none."""
+
+
+class Version(NamedTuple):
+    """Content that a bucket keeps although its file is removed."""
+
+    name: str
+    id: str
+    """Empty if the store does not tell it."""
+    size: int
+
+
+class Retained(NamedTuple):
+    """What a store keeps in a folder apart from its files."""
+
+    versions: list[Version]
+    uploads: int
+    """The number of unfinished multipart uploads."""
+    unknown: list[str]
+    """The reasons why there may be more."""
 
 
 class Store(Protocol):
@@ -26,27 +65,24 @@ class Store(Protocol):
         ...
 
     def read(self, name: str) -> bytes:
-        """Raises `FileNotFoundError` if there is no such file."""
+        """Raises `FileNotFoundError` if there is no such file, and `Archived`."""
         ...
 
     def write(self, name: str, content: bytes) -> None:
         """Create or replace a file, atomically and durably."""
         ...
 
-    def remove(self, name: str) -> None:
-        """Remove a file if it exists."""
+    def remove(self, name: str, version: str = "") -> None:
+        """Remove a file, or the `Version` with this id, if it exists."""
         ...
 
+    def archived(self, folder: str, names: Collection[str]) -> dict[str, Archival]:
+        """Those of these files of a folder that are archived. This reads none of them."""
+        ...
 
-def open_store(destination: str) -> Store:
-    """The store at a path or an `s3://` URL. Nothing is created. Raises `InvalidRequest`."""
-    if destination.startswith(S3):
-        bucket, _, prefix = destination.removeprefix(S3).partition("/")
-        if bucket:
-            return Bucket(bucket, prefix.strip("/"))
-    elif destination and "://" not in destination and not destination.startswith("s3:"):
-        return Directory(Path(destination))
-    raise InvalidRequest(f"{destination!r} is neither a directory nor a URL like s3://BUCKET/PREFIX")
+    def retained(self, folder: str, removing: Collection[str]) -> Retained:
+        """What the store keeps of removed files, and would keep if these files were removed too."""
+        ...
 
 
 class Directory:
@@ -80,61 +116,12 @@ class Directory:
                 fsync_directory(directory.parent)
         put(NewFile(path, content, FILE_MODE))
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, version: str = "") -> None:
+        assert not version, "a directory retains no versions"
         (self._path / name).unlink(missing_ok=True)
 
+    def archived(self, folder: str, names: Collection[str]) -> dict[str, Archival]:
+        return {}
 
-class Bucket:
-    """A `Store` in S3. boto3 finds the credentials and the endpoint, and retries failed requests."""
-
-    def __init__(self, bucket: str, prefix: str) -> None:
-        try:
-            import boto3
-        except ImportError:
-            raise InvalidRequest(
-                "backups in S3 need the package boto3, which the extra `s3` installs: pip install boto3"
-            ) from None
-        self._bucket = bucket
-        self._prefix = f"{prefix}/" if prefix else ""
-        with self._errors(""):
-            self._client = boto3.Session().client("s3")
-
-    def sizes(self, folder: str) -> dict[str, int]:
-        with self._errors(folder):
-            pages = self._client.get_paginator("list_objects_v2").paginate(
-                Bucket=self._bucket, Prefix=f"{self._prefix}{folder}/"
-            )
-            return {
-                item["Key"].removeprefix(self._prefix): item["Size"]
-                for page in pages
-                for item in page.get("Contents", ())
-            }
-
-    def read(self, name: str) -> bytes:
-        with self._errors(name):
-            return bytes(
-                self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)["Body"].read()
-            )
-
-    def write(self, name: str, content: bytes) -> None:
-        with self._errors(name):
-            self._client.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=content)
-
-    def remove(self, name: str) -> None:
-        with self._errors(name):
-            self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
-
-    @contextmanager
-    def _errors(self, name: str) -> Iterator[None]:
-        from botocore.exceptions import BotoCoreError, ClientError
-
-        url = f"{S3}{self._bucket}/{self._prefix}{name}"
-        try:
-            yield
-        except (BotoCoreError, ClientError, ValueError) as error:  # the last: an invalid endpoint
-            if isinstance(error, ClientError) and error.response["Error"].get("Code") == "NoSuchKey":
-                raise FileNotFoundError(f"{url} does not exist") from None
-            raise OSError(
-                f"cannot use {url}: {error}. Check that the bucket exists, and check the credentials and"
-                " the endpoint ($AWS_PROFILE, $AWS_ACCESS_KEY_ID, $AWS_ENDPOINT_URL)"
-            ) from None
+    def retained(self, folder: str, removing: Collection[str]) -> Retained:
+        return Retained([], 0, [])

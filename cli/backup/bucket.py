@@ -1,0 +1,149 @@
+"""A prefix in an S3 bucket as the store of backups.
+
+It uses only what all compatible stores implement alike. A file is one PutObject and one DeleteObject: there
+is no multipart upload, no batch delete and no conditional write, and an ETag is never taken for a checksum.
+The requests about versions and uploads only inform `prune`, so a store or a policy may refuse them.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from collections.abc import Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from hashlib import md5
+from typing import Any
+
+from allsource.cli.backup.s3_client import CONNECTIONS, S3Client
+from allsource.cli.backup.stores import Archival, Archived, Refused, Retained, Version
+from allsource.storage.model.times import as_microseconds, rfc3339
+
+_TIERED = "INTELLIGENT_TIERING"
+_MAY_BE_ARCHIVED = ("GLACIER", "DEEP_ARCHIVE", _TIERED)
+"""Every other storage class can be read at once, including GLACIER_IR and Google's ARCHIVE."""
+_EXPIRY = re.compile(r'expiry-date="([^"]+)"')
+_DIRECTORY_BUCKET = "--x-s3"
+_GOOGLE_HEADER = "x-guploader-uploadid"
+_SOFT_DELETE = (
+    "Google Cloud Storage keeps removed objects for the bucket's soft delete period, by default 7 days, and"
+    " its S3 API does not show them"
+)
+
+
+class Bucket:
+    """A `Store` in S3."""
+
+    def __init__(self, bucket: str, prefix: str) -> None:
+        self._client = S3Client(bucket)
+        self._prefix = f"{prefix}/" if prefix else ""
+        self._takes_md5 = not bucket.endswith(_DIRECTORY_BUCKET)
+        self._is_google = False
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        return {self._name(item): item["Size"] for item in self._objects(folder)}
+
+    def read(self, name: str) -> bytes:
+        return self._client.download(self._prefix + name)
+
+    def write(self, name: str, content: bytes) -> None:
+        """The store verifies the checksum. A bucket with Object Lock also requires one."""
+        digest = b64encode(md5(content, usedforsecurity=False).digest()).decode()
+        checksum = {"ContentMD5": digest} if self._takes_md5 else {"ChecksumAlgorithm": "CRC32"}
+        self._client.call("put_object", Key=self._prefix + name, Body=content, **checksum)
+
+    def remove(self, name: str, version: str = "") -> None:
+        which = {"VersionId": version} if version else {}
+        with suppress(FileNotFoundError):  # Google Cloud Storage reports a missing object, unlike S3
+            self._client.call("delete_object", Key=self._prefix + name, **which)
+
+    def _objects(self, folder: str) -> Iterator[Any]:
+        markers = {"NextContinuationToken": "ContinuationToken"}
+        for page in self._client.pages("list_objects_v2", f"{self._prefix}{folder}/", markers):
+            self._is_google |= _GOOGLE_HEADER in page["ResponseMetadata"]["HTTPHeaders"]
+            yield from page.get("Contents", ())
+
+    def _name(self, item: Any) -> str:
+        return str(item["Key"]).removeprefix(self._prefix)
+
+    # -- archived objects
+
+    def archived(self, folder: str, names: Collection[str]) -> dict[str, Archival]:
+        classes = {
+            name: item["StorageClass"]
+            for item in self._objects(folder)
+            if (name := self._name(item)) in names and item.get("StorageClass") in _MAY_BE_ARCHIVED
+        }
+        with ThreadPoolExecutor(CONNECTIONS) as pool:
+            states = zip(classes, pool.map(self._archival, classes, classes.values()), strict=True)
+            return {name: state for name, state in states if state is not None}
+
+    def _archival(self, name: str, storage_class: str) -> Archival | None:
+        """A listing shows neither the tier of Intelligent-Tiering nor a restored copy. And MinIO lists the
+        name of a remote tier as the class, which may be GLACIER although the object is readable."""
+        key = self._prefix + name
+        try:
+            if storage_class == _TIERED:  # a GET would move the object to the most expensive tier
+                tier = self._client.call("head_object", Key=key).get("ArchiveStatus")
+                return Archival(tier) if tier else None
+            response = self._client.call("get_object", Key=key, Range="bytes=0-0")
+        except Archived:
+            return Archival(storage_class)
+        except FileNotFoundError:  # another command has just removed it
+            return None
+        response["Body"].close()
+        if expiry := _EXPIRY.search(response.get("Restore", "")):
+            return Archival(storage_class, rfc3339(as_microseconds(parsedate_to_datetime(expiry[1]))))
+        return None
+
+    # -- what outlives a removal
+
+    def retained(self, folder: str, removing: Collection[str]) -> Retained:
+        versions, uploads, unknown = list[Version](), 0, list[str]()
+        try:
+            versions = self._versions(folder, removing)
+        except OSError as error:
+            if not self._has_no_versions(error):
+                unknown.append(str(error))
+        try:
+            uploads = self._uploads(folder)
+        except OSError as error:
+            unknown.append(str(error))
+        return Retained(versions, uploads, [*unknown, *[_SOFT_DELETE] * self._is_google])
+
+    def _uploads(self, folder: str) -> int:
+        """The number of unfinished multipart uploads, as of a program that began to copy a backup here."""
+        prefix = f"{self._prefix}{folder}/"
+        markers = {"NextKeyMarker": "KeyMarker", "NextUploadIdMarker": "UploadIdMarker"}
+        try:  # MinIO takes a prefix for a whole key, and would list nothing
+            pages = list(self._client.pages("list_multipart_uploads", "", markers))
+        except Refused:  # the credentials may be limited to the prefix
+            pages = list(self._client.pages("list_multipart_uploads", prefix, markers))
+        return sum(upload["Key"].startswith(prefix) for page in pages for upload in page.get("Uploads", ()))
+
+    def _versions(self, folder: str, removing: Collection[str]) -> list[Version]:
+        """The versions of the files that are gone, and those that `removing` files would leave."""
+        markers = {"NextKeyMarker": "KeyMarker", "NextVersionIdMarker": "VersionIdMarker"}
+        versions = [
+            Version(self._name(item), item.get("VersionId", ""), item["Size"])
+            for page in self._client.pages("list_object_versions", f"{self._prefix}{folder}/", markers)
+            for item in page.get("Versions", ())
+        ]
+        present = self.sizes(folder)  # afterwards, so that a new file does not count as gone
+        gone = [version for version in versions if version.name not in present]
+        going = [version for version in versions if version.name in present and version.name in removing]
+        # Only an enabled versioning keeps the version that was written without it.
+        numbered = [version for version in going if version.id not in ("", "null")]
+        return gone + (going if numbered == going or self._versioning() == "Enabled" else numbered)
+
+    def _has_no_versions(self, listing_error: OSError) -> bool:
+        """Whether a bucket whose versions cannot be listed is known to have none."""
+        try:
+            return not self._versioning()
+        except OSError:  # R2 has no versions, and a token for objects may not ask about the bucket
+            return isinstance(listing_error, Refused) and listing_error.code == "NotImplemented"
+
+    def _versioning(self) -> str:
+        """`Enabled`, `Suspended`, or "" if the bucket has never had versioning."""
+        return str(self._client.call("get_bucket_versioning").get("Status", ""))
