@@ -134,7 +134,7 @@ def full_run(markers: str) -> list[str]:
     return [
         f"pytest -m {markers} {WORKERS} tests --ignore tests/simulation",
         f"pytest -m {markers} {WORKERS} {COMPILED} tests/cluster tests/node tests/storage/model",
-        f"pytest -m ({markers}) and not alone -n 2 --maxschedchunk 1 integration",
+        f"pytest -m ({markers}) and not alone -n 3 --maxschedchunk 1 integration",
         f"pytest -m ({markers}) and alone integration",
         f"pytest -m {markers} {COMPILED} tests/simulation/test_simulation.py {PATIENT}",
         f"pytest -m {markers} tests/simulation {PATIENT}",
