@@ -100,9 +100,9 @@ def _run(request: _Request, *, target: Target, wanted: tuple[str, ...], as_json:
         echo_table(
             "", ("node", "checkpoint", "taken", "MiB", "path"), [r for a in answers for r in a.rows()]
         )
-        for one in answers:
-            if not one.ok:
-                note(f"{one.node}: {one.body['message']} [{one.body['error']}]")
+        for reply in answers:
+            if not reply.ok:
+                note(f"{reply.node}: {reply.body['message']} [{reply.body['error']}]")
     if cut is not None and cut.indexes is None and any(answer.ok for answer in answers):
         note(
             f"warning: these checkpoints have no consistent cut: {cut.failure}. They can be restored, but"

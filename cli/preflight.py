@@ -109,8 +109,8 @@ def misplaced(settings: Settings, file: Path, node_id: str, here: Path) -> Mispl
 
 
 def _move(store: Misplaced) -> str:
-    parent, found, wanted = (
+    parent, actual, wanted = (
         shlex.quote(str(path)) for path in (store.data_dir.parent, store.found, store.data_dir)
     )
     room = f"rmdir {wanted}" if store.data_dir.exists() else f"mkdir -p {parent}"
-    return f"{room} && mv {found} {wanted}"
+    return f"{room} && mv {actual} {wanted}"

@@ -110,7 +110,7 @@ def unsafe_recover(
             _kept(storage, partition, replica_name(node_id, copy)) for partition, copy in copies.items()
         ]
         if as_json:
-            partitions = [one.as_json() for one in kept]
+            partitions = [each.as_json() for each in kept]
             echo_json({"node": node_id, "map_version": newest.version, "partitions": partitions})
             return 0
         _show(node_id, kept, newest)
@@ -124,26 +124,27 @@ def unsafe_recover(
             return 0
         if not yes:
             confirm(f"Recover partition {names} and discard the events that only other nodes stored?")
-        with_map = any(one.state.partition == newest.control for one in chosen)
+        with_map = any(each.state.partition == newest.control for each in chosen)
         if with_map and lost is None:
             gone = _lost(settings, newest, node_id, _ask_for_lost())
         storage.put_meta(
-            {_LOST + one.id: one.replica_id.encode() for one in newest.members if one.id in gone}
+            {_LOST + each.id: each.replica_id.encode() for each in newest.members if each.id in gone}
         )
-        term = max((one.state.hard.term for one in kept), default=0)
-        for one in chosen:
-            _recover(storage, node_id, one, term)
+        term = max((each.state.hard.term for each in kept), default=0)
+        for each in chosen:
+            _recover(storage, node_id, each, term)
         if with_map:
             _append_map(storage, recovered(newest, gone, int.from_bytes(os.urandom(8))))
         gone = sorted({*gone, *_declared_lost(storage, newest)}, key=by_id)
     finally:
         storage.close()
     say(f"recovered {pluralize(len(chosen), 'partition')} with {node_id} as the only replica")
-    left = [one for one in kept if one not in chosen]
+    left = [each for each in kept if each not in chosen]
     for line in _undecided(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
-    awaited = {one.id for one in newest.members if is_awaited(one)}  # as after an earlier run with the map
+    # As after an earlier run with the map.
+    awaited = {member.id for member in newest.members if is_awaited(member)}
     for line in _next_steps(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
         say(line)
     return 0
@@ -163,8 +164,8 @@ class _LocalReplica(NamedTuple):
     @property
     def voters(self) -> Sequence[str]:
         """The voters of its Raft group, according to its log."""
-        found = self.state.configurations
-        return found[-1].configuration.voters if found else ()
+        configurations = self.state.configurations
+        return configurations[-1].configuration.voters if configurations else ()
 
     def has_quorum_without(self, gone: Collection[str]) -> bool:
         """Whether a majority of its voters is on other nodes than these; True if it knows no voters."""
@@ -172,7 +173,7 @@ class _LocalReplica(NamedTuple):
             return True
         configuration = self.state.configurations[-1].configuration
         return has_majority(
-            configuration, [one for one in configuration.members() if node_of(one) not in gone]
+            configuration, [voter for voter in configuration.members() if node_of(voter) not in gone]
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -225,7 +226,7 @@ def _empty(
 
 
 def _numbers(some: Iterable[_LocalReplica]) -> list[int]:
-    return [one.state.partition for one in some]
+    return [replica.state.partition for replica in some]
 
 
 def _listed(items: Iterable[object], between: str = ", ") -> str:
@@ -237,14 +238,20 @@ def _show(node_id: str, kept: Sequence[_LocalReplica], newest: ClusterMap) -> No
     control = newest.control
     rows = [
         [
-            f"{one.state.partition}{' (the cluster map)' if one.state.partition == control else ''}",
-            " ".join(one.voters),
-            f"{one.state.last_term}",
-            f"{one.state.last_index}",
-            f"{one.state.last_index - one.state.hard.commit}",
-            "damaged" if one.damage else rfc3339(one.state.last_timestamp_us) if one.voters else "empty",
+            f"{control} (the cluster map)"
+            if replica.state.partition == control
+            else f"{replica.state.partition}",
+            " ".join(replica.voters),
+            f"{replica.state.last_term}",
+            f"{replica.state.last_index}",
+            f"{replica.state.last_index - replica.state.hard.commit}",
+            "damaged"
+            if replica.damage
+            else rfc3339(replica.state.last_timestamp_us)
+            if replica.voters
+            else "empty",
         ]
-        for one in kept
+        for replica in kept
     ]
     columns = ("partition", "voters", "term", "index", "unconfirmed", "may be lost: all after")
     echo_table(f"replicas on {node_id}, with version {newest.version} of the cluster map", columns, rows)
@@ -266,7 +273,7 @@ def _chosen(
             show_default=False,
             err=True,
         )
-    by_number = {one.state.partition: one for one in (*kept, *empty)}
+    by_number = {replica.state.partition: replica for replica in (*kept, *empty)}
     words = given.replace(",", " ").split()
     numbers = (
         _numbers(kept) if words == ["all"] else [int(word) if word.isdecimal() else -1 for word in words]
@@ -277,12 +284,12 @@ def _chosen(
             " partition empty, name all its nodes with --lost"
         )
     chosen = [by_number[number] for number in dict.fromkeys(numbers)]
-    if damaged := [str(one.state.partition) for one in chosen if one.damage]:
+    if damaged := [str(replica.state.partition) for replica in chosen if replica.damage]:
         raise click.UsageError(
             f"partition {', '.join(damaged)} is corrupt on this node; nothing was changed. Recover it on"
             " another node, or restore a checkpoint"
         )
-    if blank := _numbers(one for one in chosen if not one.state.last_index):
+    if blank := _numbers(replica for replica in chosen if not replica.state.last_index):
         note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
     return chosen
 
@@ -302,7 +309,9 @@ def _lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> l
     names = list(dict.fromkeys(given.replace(",", " ").split()))
     if names == ["none"]:
         return []
-    known = dict.fromkeys([*(node.id for node in settings.nodes), *(one.id for one in newest.members)])
+    known = dict.fromkeys(
+        [*(node.id for node in settings.nodes), *(member.id for member in newest.members)]
+    )
     others = [node for node in known if node != node_id]
     if not names or (unknown := sorted(set(names) - set(others))):
         what = f"{unknown[0]!r} is not one of" if names else "name at least one of"
@@ -312,29 +321,33 @@ def _lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> l
 
 def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
     """The members that a recovery on this node has declared lost, and that have not returned since."""
-    declared = ((one, storage.get_meta(_LOST + one.id)) for one in newest.members)
-    return [one.id for one, lost in declared if lost is not None and one.replica_id in ("", lost.decode())]
+    declared = ((member, storage.get_meta(_LOST + member.id)) for member in newest.members)
+    return [
+        member.id
+        for member, lost in declared
+        if lost is not None and member.replica_id in ("", lost.decode())
+    ]
 
 
-def _recover(storage: Storage, node_id: str, one: _LocalReplica, highest_term: int) -> None:
+def _recover(storage: Storage, node_id: str, replica: _LocalReplica, highest_term: int) -> None:
     """Durably make this replica the only member of its group. An empty replica knows no term of its
     partition, so it uses the `highest_term` of the other partitions: an earlier recovery may have raised
     them all."""
-    state = one.state
+    state = replica.state
     if state.last_index:
         term = state.hard.term
         what = (
             f"went on alone from term {state.last_term}, index {state.last_index}; the voters were"
-            f" {' '.join(one.voters)}"
+            f" {' '.join(replica.voters)}"
         )
     else:
         term, what = highest_term, "restarted the partition empty"
     why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
-    if one.is_new:
-        LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(one.replica)})
+    if replica.is_new:
+        LocalReplicas(storage, state.partition + 1).begin({state.partition: generation_of(replica.replica)})
     history = history_id(os.urandom(8))
     term += MISSED_TERMS_MAX
-    storage.write([forced(state, [one.replica], why, term=term, history=history, cause=CONTINUED)])
+    storage.write([forced(state, [replica.replica], why, term=term, history=history, cause=CONTINUED)])
     storage.put_meta({f"{FORCED}{state.partition}": why.encode()})
 
 
@@ -348,11 +361,11 @@ def _undecided(
 ) -> Iterator[str]:
     """Describe the partitions that still cannot accept appends if the nodes `gone` are lost. `left`: the
     local replicas that were not recovered. `kept`: all partitions that this node now stores."""
-    if stuck := _numbers(one for one in left if not one.has_quorum_without(gone)):
+    if stuck := _numbers(each for each in left if not each.has_quorum_without(gone)):
         yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
     if empty := _numbers(_empty(newest, node_id, kept, gone)):
         # Every remaining node names the same one, so that no partition is restarted twice.
-        first = next((one.id for one in newest.members if one.id not in gone), node_id)
+        first = next((each.id for each in newest.members if each.id not in gone), node_id)
         selection = ("--partitions", _listed(empty, ","), "--lost", _listed(gone, ","))
         yield (
             f"no replica of partition {_listed(empty)} is left, unless another remaining node lists one."
@@ -369,7 +382,7 @@ def _next_steps(
     if may_return and gone:
         yield f"{_listed(gone)} can rejoin with empty data directories and will fetch all data"
         return
-    voted = {node_of(voter) for one in chosen for voter in one.voters}
+    voted = {node_of(voter) for replica in chosen for voter in replica.voters}
     others = gone or sorted(voted - {node_id}, key=by_id)
     yield (
         "other nodes replace corrupt replicas automatically. For each node whose data is lost, run one of:"
@@ -409,5 +422,5 @@ def _map_in(storage: Storage, control: int) -> ClusterMap | None:
     if head is None:
         return None
     (entry,) = storage.entries_at(control, [head.index])
-    placed = [one for one in entry.located_parts() if one.part.stream == CONTROL_STREAM][-1]
+    placed = [located for located in entry.located_parts() if located.part.stream == CONTROL_STREAM][-1]
     return ClusterMap.decode(unpack_chunks(entry.chunks(placed))[-1][2])

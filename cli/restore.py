@@ -199,8 +199,8 @@ def restore(
             }
         )
     else:
-        for one in missing:
-            say(printable(f"missing in {one.stream}: {_versions(one)}"))
+        for removed in missing:
+            say(printable(f"missing in {removed.stream}: {_versions(removed)}"))
         say(
             f"restored {pluralize(len(done), 'partition')} with {pluralize(events, 'position')} (events,"
             " including deleted ones and system records) into"

@@ -255,8 +255,8 @@ def _show(preview: dict[str, Any], partitions: int) -> None:
     where = f", in the {examined} of {partitions} partitions examined" if examined < partitions else ""
     say(f"this deletes {bound}{pluralize(events, 'event')} of {pluralize(streams, 'stream')} {when}{where}")
     if len(effects) > 1:
-        for one in effects:
-            say(f"  policy for {one['prefix']!r}: {pluralize(one['events'], 'event')}")
+        for row in effects:
+            say(f"  policy for {row['prefix']!r}: {pluralize(row['events'], 'event')}")
     if held:
         say(f"consumer groups hold back {pluralize(held, 'more expired event')}")
     if parked:

@@ -64,8 +64,11 @@ def scavenge(target: Target, wait: bool, yes: bool, dry_run: bool, as_json: bool
         for problem in node.problems:
             note(f"{node.id} may still hold deleted data: {problem}")
     if wait or dry_run:
-        for one in checkpoints:
-            say(f"the checkpoint {one['name']} on {one['node']} may still hold deleted data: {one['path']}")
+        for copy in checkpoints:
+            say(
+                f"the checkpoint {copy['name']} on {copy['node']} may still hold deleted data:"
+                f" {copy['path']}"
+            )
     if wait:
         if checkpoints:
             say("remove a checkpoint with `allsource checkpoint remove NAME`")

@@ -76,7 +76,7 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
             findings += _walk(storage, subject.partitions)
         finally:
             storage.close()
-    faults = len(unreadable) + sum(len(one.faults) for one in findings)
+    faults = len(unreadable) + sum(len(finding.faults) for finding in findings)
     if as_json:
         echo_json(_as_json(subject, findings, unreadable))
     else:
@@ -112,7 +112,7 @@ class Finding(NamedTuple):
 def _node(file: Path, node_id: str) -> Subject:
     settings = load_settings(file)
     require_platform(settings.storage.traits)
-    known = [one.id for one in settings.nodes]
+    known = [node.id for node in settings.nodes]
     if node_id not in known:
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
     return Subject(
@@ -153,17 +153,17 @@ def _open_node(settings: Settings, file: Path, node_id: str) -> Storage:
 def _directory(path: Path) -> Subject:
     require_rocksdb()
     directory = claim_existing(path, read_only=True)
-    found = directory.format
-    taken = found.checkpoint.taken if found.checkpoint is not None else None
+    directory_format = directory.format
+    taken = directory_format.checkpoint.taken if directory_format.checkpoint is not None else None
     return Subject(
-        f"{path} ({f'checkpoint taken {taken} of ' if taken else ''}{found.source})",
+        f"{path} ({f'checkpoint taken {taken} of ' if taken else ''}{directory_format.source})",
         {
-            "node": found.node_id,
-            "cluster_id": found.cluster_id,
+            "node": directory_format.node_id,
+            "cluster_id": directory_format.cluster_id,
             "directory": str(path),
             "checkpoint": taken,
         },
-        found.partitions,
+        directory_format.partitions,
         lambda: _open(directory),
         "take another checkpoint" if taken else BEGIN_ANEW,
     )
@@ -196,8 +196,8 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
             progress.update(task, description=f"partition {partition}")
             faults = list(storage.verify(partition))
             with suppress(Corrupt):  # corrupt metadata was already reported
-                if faults and (found := recorded_damage(storage, partition)):
-                    faults.append(f"partition {partition}: quarantined by its node: {found}")
+                if faults and (damage := recorded_damage(storage, partition)):
+                    faults.append(f"partition {partition}: quarantined by its node: {damage}")
             yield Finding(
                 partition, entries, _count_events(storage, partition, positions), faults, positions
             )
@@ -229,22 +229,22 @@ def _count_events(storage: Storage, partition: int, positions: int) -> int:
 
 def _as_json(subject: Subject, findings: list[Finding], unreadable: list[str]) -> dict[str, Any]:
     return {
-        "ok": not unreadable and not any(one.faults for one in findings),
+        "ok": not unreadable and not any(finding.faults for finding in findings),
         **subject.facts,
         "faults": unreadable,
-        "partitions": [one._asdict() for one in findings],
+        "partitions": [finding._asdict() for finding in findings],
     }
 
 
 def _print_report(subject: Subject, findings: list[Finding], unreadable: list[str], faults: int) -> None:
     for sentence in unreadable:
         say(sentence)
-    for one in findings:
-        for sentence in one.faults[:FAULTS_SHOWN]:
+    for finding in findings:
+        for sentence in finding.faults[:FAULTS_SHOWN]:
             say(sentence)
-        if len(one.faults) > FAULTS_SHOWN:
-            say(f"partition {one.partition}: {len(one.faults) - FAULTS_SHOWN} further faults")
-    events = sum(one.events for one in findings if one.partition < subject.partitions)
+        if len(finding.faults) > FAULTS_SHOWN:
+            say(f"partition {finding.partition}: {len(finding.faults) - FAULTS_SHOWN} further faults")
+    events = sum(finding.events for finding in findings if finding.partition < subject.partitions)
     verdict = f"{pluralize(faults, 'fault')}: {subject.if_broken}" if faults else "all is well"
     partitions = pluralize(subject.partitions, "partition")
     say(f"{subject.name}: {partitions}, {pluralize(events, 'event')}: {verdict}")

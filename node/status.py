@@ -285,8 +285,8 @@ class NodeStatus:
             faults += behind
         faults += [
             f"partition {partition} is damaged here, and "
-            f"{'served by its peers' if replica.core.leader_of(partition) else 'nobody serves it'}: {found}"
-            for partition, found in sorted(member.damage.found.items())
+            f"{'served by its peers' if replica.core.leader_of(partition) else 'nobody serves it'}: {why}"
+            for partition, why in sorted(member.damage.found.items())
         ]
         if member.scrub.unrepairable:
             faults.append(f"this node's metadata is corrupt: {member.scrub.unrepairable}")
@@ -377,7 +377,7 @@ class NodeStatus:
         """Why partitions without a leader make this node unready. An outage of other nodes' partitions
         does not, unless it leaves nothing to serve or the map says that their data is gone."""
         unavailable, newest = self._unavailable(member), self._map()
-        joining = {one.id for one in newest.members if one.state is MemberState.JOINING}
+        joining = {node.id for node in newest.members if node.state is MemberState.JOINING}
         lost = [p for p in unavailable if joining.issuperset(newest.nodes_of(p))]
         here = [p for p in unavailable if p in member.core.groups and p not in lost]
         faults = []

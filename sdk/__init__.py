@@ -24,7 +24,7 @@ def __getattr__(name: str) -> Any:
     if name == "__version__":
         return import_module("allsource.config.version").VERSION
     if name == "__all__":
-        return [one for exporter in _EXPORTERS for one in import_module(exporter).__all__]
+        return [exported for exporter in _EXPORTERS for exported in import_module(exporter).__all__]
     if name[:1].isupper() or name in ("open_repository", "tls_context"):
         for exporter in map(import_module, _EXPORTERS):
             if name in exporter.__all__:

@@ -136,18 +136,18 @@ class MemoryStorage:
     # -- the log
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
-        found: list[Entry] = []
+        entries: list[Entry] = []
         size = 0
         log = self._log(partition)
         if first > last:
-            return found
+            return entries
         for at in range(log.offset_of(first), min(log.offset_of(last) + 1, len(log.entries))):
             entry = log.entries[at]
             size += len(entry.record)
-            if found and size > bytes_max:
+            if entries and size > bytes_max:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         return [entry.record for entry in self.entries(partition, first, last, bytes_max)]
@@ -202,13 +202,13 @@ class MemoryStorage:
         log = self._log(partition)
         names, start, begin = log.sorted_names(), after.encode(), prefix.encode()
         at = max(bisect_left(names, begin), bisect_right(names, start) if start else 0)
-        found: list[tuple[str, StreamHead]] = []
+        heads: list[tuple[str, StreamHead]] = []
         for name in names[at : at + limit]:
             if not name.startswith(begin):
                 break
             stream = name.decode()
-            found.append((stream, _head(log.slices[stream])))
-        return found
+            heads.append((stream, _head(log.slices[stream])))
+        return heads
 
     # -- metadata, verification and lifecycle
 
@@ -263,8 +263,8 @@ def _first(piece: StreamSlice | TagSlice) -> int:
     return piece[0]
 
 
-def _index(one: MarkAt | Entry) -> int:
-    return one.index
+def _index(item: MarkAt | Entry) -> int:
+    return item.index
 
 
 def _head(slices: list[StreamSlice]) -> StreamHead:

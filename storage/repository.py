@@ -129,8 +129,8 @@ def open_repository(address: str) -> EventStreamRepository:
 
 def _cluster(address: str) -> EventStreamRepository:
     """Import the client lazily: an embedded store must not load it, and static imports point down."""
-    found: EventStreamRepository = import_module("allsource.repository.cluster").open_cluster(address)
-    return found
+    repository: EventStreamRepository = import_module("allsource.repository.cluster").open_cluster(address)
+    return repository
 
 
 def _memory(address: str) -> EventStreamRepository:

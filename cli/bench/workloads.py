@@ -70,11 +70,11 @@ async def _append(bench: Bench, name: str, workers: int) -> WorkloadResult:
     append, run, event = bench.client.append, bench.run, bench.events.next
     streams = [f"bench-{run}-{name}-{worker}" for worker in range(workers)]
 
-    async def one(worker: int) -> int:
+    async def append_one(worker: int) -> int:
         await append(streams[worker], [event()])
         return 1
 
-    measured = await bench.loop(name, "append", workers, one)
+    measured = await bench.loop(name, "append", workers, append_one)
     bench.written += measured.units
     return measured
 
@@ -99,7 +99,7 @@ async def writers_64_exact(bench: Bench) -> WorkloadResult:
         for worker in range(64)
     ]
 
-    async def one(worker: int) -> int:
+    async def append_one(worker: int) -> int:
         mine = owned[worker]
         at = random.randrange(len(mine))
         stream, version = mine[at]
@@ -107,7 +107,7 @@ async def writers_64_exact(bench: Bench) -> WorkloadResult:
         mine[at] = (stream, version + 1)
         return 1
 
-    measured = await bench.loop("64-writers-exact", "append", 64, one)
+    measured = await bench.loop("64-writers-exact", "append", 64, append_one)
     bench.written += measured.units
     return measured
 
@@ -122,14 +122,14 @@ async def _batches(
 ) -> WorkloadResult:
     turn = 0
 
-    async def one(worker: int) -> int:
+    async def append_batch(worker: int) -> int:
         nonlocal turn
         turn += 1
         stream = f"bench-{bench.run}-{name}-{turn % _BATCH_STREAMS}"
         await bench.client.append(stream, make(size))
         return size
 
-    measured = await bench.loop(name, "event", 8, one)
+    measured = await bench.loop(name, "event", 8, append_batch)
     bench.written += measured.units
     return measured
 
@@ -155,12 +155,12 @@ async def _read(
     random = Random(1)
     read = bench.client.read_stream
 
-    async def one(worker: int) -> int:
+    async def read_one(worker: int) -> int:
         page = await read(random.choice(streams), limit=_READ_EVENTS, consistency=consistency)
         assert len(page.events) == _READ_EVENTS
         return 1
 
-    return await bench.loop(name, "read", workers, one)
+    return await bench.loop(name, "read", workers, read_one)
 
 
 async def _readable(bench: Bench) -> list[str]:

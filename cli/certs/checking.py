@@ -107,11 +107,13 @@ def _check_authorities(places: TlsPaths, side: Side, now: datetime) -> Findings:
         troubles = [date_problem(certificate, now) for certificate in known]
         # An expiring CA can be dropped if another one stays valid.
         command = "drop-authority" if None in troubles else "new-authority"
-        for one, trouble in zip(known, troubles, strict=True):
-            findings.saw(path, one)
+        for authority, trouble in zip(known, troubles, strict=True):
+            findings.saw(path, authority)
             if trouble:
                 remedy = f"run: {to_type('certs', command, places.file, side)}"
-                findings.add_fault(path, f"has {one.subject.rfc4514_string()}, which {trouble}", remedy)
+                findings.add_fault(
+                    path, f"has {authority.subject.rfc4514_string()}, which {trouble}", remedy
+                )
     return findings
 
 

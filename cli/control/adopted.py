@@ -121,12 +121,12 @@ class AdoptedNode:
                 )
         self._config = config
         self._log = settings.data_dir.parent / f"{settings.id}.drill.log"
-        found = listener(self._port, self._host)
-        if found is None:
+        pid = listener(self._port, self._host)
+        if pid is None:
             raise LookupError(
                 f"no process of this user listens on port {self._port}: is {settings.id} running here?"
             )
-        self._found(found)
+        self._found(pid)
 
     def _found(self, pid: int) -> None:
         self.pid = pid

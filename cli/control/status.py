@@ -49,8 +49,8 @@ def founding_conflict(statuses: Iterable[ClusterStatus | None], known: str = "")
     if len(nodes) < 2:
         return ""
     clusters = "; ".join(
-        f"{', '.join(names) or 'the nodes that answered earlier'}: founding id {one}"
-        for one, names in nodes.items()
+        f"{', '.join(names) or 'the nodes that answered earlier'}: founding id {founding_id}"
+        for founding_id, names in nodes.items()
     )
     return (
         f"nodes of different clusters answer ({clusters}). A wiped node may have founded a second cluster."
@@ -63,15 +63,15 @@ def merge_statuses(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
     """Merge the statuses of several nodes. The newest one is the base, since an isolated node's is stale
     and a new node's is empty. Replicas and moves come from each partition's leader."""
     newest = max(
-        statuses, key=lambda one: (one.map_version, sum(p.term for p in one.partitions)), default=None
+        statuses, key=lambda view: (view.map_version, sum(p.term for p in view.partitions)), default=None
     )
     if newest is None:
         return None
     by_node = {status.node: status for status in statuses}
 
-    def leader_view(one: PartitionView) -> PartitionView:
-        owner = by_node.get(one.owner or "")
-        return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
+    def leader_view(view: PartitionView) -> PartitionView:
+        owner = by_node.get(view.owner or "")
+        return replace(view, replicas=owner.partitions[view.partition].replicas) if owner else view
 
     moves = {move.partition: move for status in statuses for move in status.moves}
     return replace(

@@ -59,13 +59,13 @@ def compare(partition: int, by_reader: Mapping[str, Log]) -> list[Fault]:
     faults = []
     readers = list(by_reader)
     for other in readers[1:]:
-        one, two = _live(by_reader[readers[0]]), _live(by_reader[other])
-        if one == two:
+        first, second = _live(by_reader[readers[0]]), _live(by_reader[other])
+        if first == second:
             continue
-        if len(one) != len(two):
-            what = f"{readers[0]} has {pluralize(len(one), 'event')}, {other} has {len(two)}"
+        if len(first) != len(second):
+            what = f"{readers[0]} has {pluralize(len(first), 'event')}, {other} has {len(second)}"
         else:
-            ours, theirs = next(pair for pair in zip(one, two, strict=True) if pair[0] != pair[1])
+            ours, theirs = next(pair for pair in zip(first, second, strict=True) if pair[0] != pair[1])
             fields = [name for name, a, b in zip(Event._fields, ours, theirs, strict=True) if a != b]
             what = f"{_show(ours)} at {readers[0]} has another {', '.join(fields)} at {other}"
         faults.append(Fault("differ", f"partition {partition}: {what}"))
@@ -136,19 +136,19 @@ def _against_history(history: History, stored: Sequence[Event]) -> Iterator[Faul
     for event in stored:
         copies.setdefault(event.id, []).append(event)
     for attempt in history.attempts:
-        found = [copies.pop(written.id, []) for written in attempt.events]
-        yield from _attempt_against_store(attempt, found)
+        stored_copies = [copies.pop(written.id, []) for written in attempt.events]
+        yield from _attempt_against_store(attempt, stored_copies)
     ours = history.streams()
     for left in copies.values():
         if left[0].stream in ours:
             yield Fault("invented", f"{_show(left[0])} was never sent")
 
 
-def _attempt_against_store(attempt: Attempt, found: Sequence[Sequence[Event]]) -> Iterator[Fault]:
-    for number, (written, events) in enumerate(zip(attempt.events, found, strict=True)):
+def _attempt_against_store(attempt: Attempt, stored: Sequence[Sequence[Event]]) -> Iterator[Fault]:
+    for number, (written, events) in enumerate(zip(attempt.events, stored, strict=True)):
         place = attempt.places[number] if attempt.outcome == ACKNOWLEDGED else None
         yield from _event_against_store(attempt, written, place, events)
-    there = [events[0] for events in found if events]
+    there = [events[0] for events in stored if events]
     if there and (len(there) != len(attempt.events) or not _contiguous(there)):
         yield Fault(
             "torn",

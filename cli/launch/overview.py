@@ -81,11 +81,11 @@ class Overview:
     def verdict(self, node_id: str) -> str:
         """The state that most peers report for this node: up, suspect or down; "" if none responds."""
         said = Counter(
-            one.state
+            member.state
             for node in self.nodes
             if node.status is not None and node.id != node_id
-            for one in node.status.nodes
-            if one.id == node_id
+            for member in node.status.nodes
+            if member.id == node_id
         )
         return said.most_common(1)[0][0] if said else ""
 

@@ -71,8 +71,8 @@ class ClusterApi:
                 continue
         if not maps:
             raise NoResponse(self._no_response())
-        for one in maps:
-            _check_same(one, self._settings)
+        for reported in maps:
+            _check_same(reported, self._settings)
         newest = max(maps, key=lambda cluster_map: cluster_map.version)
         known = {member.id: written_address(member.host, member.http_port) for member in newest.members}
         known |= {node: written_address(at.host, at.http_port) for node, at in listening(statuses).items()}

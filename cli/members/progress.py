@@ -118,8 +118,8 @@ def voters(statuses: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
 def is_empty(statuses: Sequence[ClusterStatus]) -> bool:
     """Whether nothing was ever appended. False if no replica of some partition responds."""
     partitions = [(status.node, part) for status in statuses for part in status.partitions]
-    seen = {one.partition for node, one in partitions if node in one.replicas}
-    return bool(seen) and all(one.partition in seen and not one.last_position for _, one in partitions)
+    seen = {view.partition for node, view in partitions if node in view.replicas}
+    return bool(seen) and all(view.partition in seen and not view.last_position for _, view in partitions)
 
 
 class TimeEstimate:

@@ -122,10 +122,10 @@ def sizes_in(statuses: Sequence[ClusterStatus]) -> dict[int, int]:
     sizes: dict[int, int] = {}
     for status in statuses:
         events = sum(part.last_position for part in status.partitions)
-        for one in status.partitions:
-            if one.last_position:
-                share = status.stored_bytes * one.last_position // events
-                sizes[one.partition] = max(sizes.get(one.partition, 0), share)
+        for view in status.partitions:
+            if view.last_position:
+                share = status.stored_bytes * view.last_position // events
+                sizes[view.partition] = max(sizes.get(view.partition, 0), share)
     return sizes
 
 
@@ -152,10 +152,10 @@ def elsewhere(cluster: ClusterMap, statuses: Sequence[ClusterStatus]) -> list[st
 
 def head(now: ChangeProgress) -> str:
     """A one-line summary of the cluster."""
-    one = now.newest
+    newest = now.newest
     changes = "healthy" if now.is_done else "changes are in progress"
-    members = pluralize(len(one.nodes), "member")
-    who = f"cluster {one.cluster!r}: {members}, version {one.map_version} of the map"
+    members = pluralize(len(newest.nodes), "member")
+    who = f"cluster {newest.cluster!r}: {members}, version {newest.map_version} of the map"
     return f"{who}; {'; '.join(problems(now)) or changes}"
 
 
@@ -284,12 +284,12 @@ def progress_line(now: ChangeProgress, left_s: float | None) -> str:
 
 def status_json(now: ChangeProgress) -> dict[str, Any]:
     """The member status as JSON."""
-    one = now.newest
+    newest = now.newest
     return {
-        "cluster": one.cluster,
-        "map_version": one.map_version,
+        "cluster": newest.cluster,
+        "map_version": newest.map_version,
         "settled": now.is_done and not problems(now),
-        "without_owner": one.ownerless(),
+        "without_owner": newest.ownerless(),
         "without_copy": now.without_copy,
         "members": [_member_json(row) for row in member_rows(now)],
         "moves": [

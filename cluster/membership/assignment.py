@@ -81,7 +81,7 @@ class _Assignment:
         self._zone = {node: zone or f" {node}" for node, zone in members.items()}
         self._size = min(size, len(members))
         self._load = dict.fromkeys(members, 0)
-        self._shared = {(one, other): 0 for one in members for other in members}
+        self._shared = {(member, other): 0 for member in members for other in members}
         """How many partitions two members have in common."""
         for row in self.rows:
             for place, node in enumerate(row):

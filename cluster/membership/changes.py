@@ -71,7 +71,7 @@ def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) ->
     if not wanted:
         raise InvalidRequest("a cluster needs at least one member; to shut it down, stop its nodes")
     names = {member.id for member in wanted}
-    members = [_wanted(now.member(one.id), one) for one in wanted]
+    members = [_wanted(now.member(member.id), member) for member in wanted]
     members += [left for member in now.members if member.id not in names for left in _leaving(member)]
     if _in_order(members) == now.members and replication_factor == now.replication_factor:
         return now
@@ -288,7 +288,7 @@ def _check_dead(
     if is_awaited(member):
         return
     if voters is None:
-        present = {one.id for one in now.members if not is_awaited(one)}
+        present = {member.id for member in now.members if not is_awaited(member)}
         voters = {
             p: [node for node in now.nodes_of(p) if node in present] for p in range(len(now.replicas))
         }

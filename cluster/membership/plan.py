@@ -84,9 +84,11 @@ def is_within(before: ClusterMap, after: ClusterMap, planned: tuple[ClusterMap, 
     )
 
 
-def has_same_placement(one: ClusterMap, other: ClusterMap) -> bool:
+def has_same_placement(cluster_map: ClusterMap, other: ClusterMap) -> bool:
     """Whether both maps give each partition to the same nodes."""
-    return all(set(one.nodes_of(p)) == set(other.nodes_of(p)) for p in range(one.partitions))
+    return all(
+        set(cluster_map.nodes_of(p)) == set(other.nodes_of(p)) for p in range(cluster_map.partitions)
+    )
 
 
 def _settings(cluster: ClusterMap) -> dict[str, object]:

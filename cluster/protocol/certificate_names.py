@@ -32,10 +32,10 @@ class CertificateSubject(NamedTuple):
 
 def read_certified(uri: str) -> CertificateSubject | None:
     """The node or user that a URI names; None if it is another kind of URI."""
-    found = _URI.fullmatch(uri)
-    if found is None:
+    match = _URI.fullmatch(uri)
+    if match is None:
         return None
-    return CertificateSubject(found[1], "node" if found[2] == "node" else "user", found[3])
+    return CertificateSubject(match[1], "node" if match[2] == "node" else "user", match[3])
 
 
 class ProvenIdentities(NamedTuple):
@@ -56,8 +56,10 @@ def shown_in(
 ) -> ProvenIdentities:
     """The identities among a certificate's URIs, ignoring other clusters and the kinds of identity for
     which its CA is not trusted."""
-    found = [one for uri in uris if (one := read_certified(uri)) and one.cluster_name == cluster_name]
+    subjects = [
+        subject for uri in uris if (subject := read_certified(uri)) and subject.cluster_name == cluster_name
+    ]
     return ProvenIdentities(
-        frozenset(one.name for one in found if for_nodes and one.kind == "node"),
-        frozenset(one.name for one in found if for_users and one.kind == "user"),
+        frozenset(subject.name for subject in subjects if for_nodes and subject.kind == "node"),
+        frozenset(subject.name for subject in subjects if for_users and subject.kind == "user"),
     )

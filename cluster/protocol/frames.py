@@ -81,10 +81,10 @@ class FrameParser:
         large one.
         """
         if not self._partial:
-            found, end = self._cut(data, 0)
+            payloads, end = self._cut(data, 0)
             if end < len(data):
                 self._partial += memoryview(data)[end:]
-            return found
+            return payloads
         partial = self._partial
         partial += data
         if len(partial) < 4:
@@ -99,7 +99,7 @@ class FrameParser:
         return [first, *self.feed(rest)] if rest else [first]
 
     def _cut(self, data: bytes, position: int) -> tuple[list[bytes | memoryview], int]:
-        found: list[bytes | memoryview] = []
+        payloads: list[bytes | memoryview] = []
         size = len(data)
         while position + 4 <= size:
             length: int = LENGTH.unpack_from(data, position)[0]
@@ -108,9 +108,9 @@ class FrameParser:
             end = position + 4 + length
             if end > size:
                 break
-            found.append(data[position + 4 : end])
+            payloads.append(data[position + 4 : end])
             position = end
-        return found, position
+        return payloads, position
 
     def _checked(self, length: int, head: bytes | bytearray) -> int:
         if length <= self.limit:

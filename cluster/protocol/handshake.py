@@ -366,8 +366,8 @@ class AcceptorHandshake:
 
     def _welcome(self, payload: bytes | memoryview, opening: Opening) -> AcceptorStep:
         config, role = self._config, opening.role
-        found = self._opened(role, payload)
-        if found is None:
+        opened = self._opened(role, payload)
+        if opened is None:
             raise self._wrong_key(role, payload)
         if role == PEER and self.shown is not None and not self.shown.nodes:
             raise ProtocolError(
@@ -375,8 +375,8 @@ class AcceptorHandshake:
                 "a node must present a certificate that names it, from a CA in `tls.peer_ca`; run "
                 "`allsource certs check` to diagnose this node's certificate",
             )
-        self._key = found.key
-        name = read_proof(found.frame).name
+        self._key = opened.key
+        name = read_proof(opened.frame).name
         self.is_proved = True
         self._transcript.add(payload)
         me, is_peer = config.identity, role == PEER
@@ -397,7 +397,7 @@ class AcceptorHandshake:
         hello = None
         if not is_peer:
             hello = Hello(
-                self._version, role, opening.channel, name, user=found.user, credential=found.credential
+                self._version, role, opening.channel, name, user=opened.user, credential=opened.credential
             )
         return AcceptorStep(self._transcript.seal(self._key, welcome.listed()), hello)
 

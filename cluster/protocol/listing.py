@@ -26,7 +26,9 @@ class MergedStreams:
         """The streams known to come first, ordered by the UTF-8 bytes of their names."""
         share = min(first.limit, 2 * first.limit // len(partitions) + _PAGE_MARGIN)
         self._most = first.limit
-        self._next = {one: first._replace(partition=one, limit=share) for one in partitions}
+        self._next = {
+            partition: first._replace(partition=partition, limit=share) for partition in partitions
+        }
         """The next request for each partition that has more streams."""
         self._waiting: dict[int, list[StreamInfo]] = {}
         """Received streams that may sort after streams of other partitions that have not been received

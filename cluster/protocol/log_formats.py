@@ -29,12 +29,12 @@ Reports = Mapping[str, FormatReport]
 
 def read_reports(value: Any) -> dict[str, FormatReport]:
     """Decode untrusted reports. Anything else is ignored, and so counts as not reported."""
-    found = {}
+    reports = {}
     for replica_id, report in value.items() if type(value) is dict else ():
         match replica_id, report:
             case str(), [int(incarnation), int(log_format), *_]:
-                found[replica_id] = FormatReport(incarnation, log_format)
-    return found
+                reports[replica_id] = FormatReport(incarnation, log_format)
+    return reports
 
 
 class FormatCheck(Protocol):

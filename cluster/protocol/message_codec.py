@@ -49,7 +49,7 @@ def _append(
 def _entries(partition: int, prev_index: int, records: Sequence[bytes]) -> list[Entry]:
     """Decode the records, and verify that they belong to this partition and follow `prev_index` without
     a hole."""
-    found = []
+    decoded = []
     index = prev_index
     for record in records:
         try:
@@ -62,9 +62,9 @@ def _entries(partition: int, prev_index: int, records: Sequence[bytes]) -> list[
             _check_numbers(entry)
         except Corrupt as error:
             raise ProtocolError("corrupt_entry", error.message) from error
-        found.append(entry)
+        decoded.append(entry)
         index = entry.index
-    return found
+    return decoded
 
 
 def _check_numbers(entry: Entry) -> None:
@@ -148,12 +148,12 @@ def encode_message(message: Message) -> bytes:
 
 def decode_messages(frame: list[Any]) -> list[Message]:
     """The messages of an unpacked MESSAGES frame, in order; raises `ProtocolError`."""
-    found = []
+    messages = []
     for item in batch(frame):
         if type(item) is not list or not item or type(item[0]) is not int:
             raise malformed("a message is an array that begins with its type")
-        found.append(_message(item))
-    return found
+        messages.append(_message(item))
+    return messages
 
 
 def _message(item: list[Any]) -> Message:

@@ -73,10 +73,10 @@ def digest_of(text: str) -> str:
 
 def read_access_token(text: str) -> AccessToken | None:
     """Parse a token; None if the text is not one."""
-    found = _TOKEN.fullmatch(text)
-    if found is None:
+    match = _TOKEN.fullmatch(text)
+    if match is None:
         return None
-    token = AccessToken(found[1], base64.urlsafe_b64decode(found[2] + "="))
+    token = AccessToken(match[1], base64.urlsafe_b64decode(match[2] + "="))
     return token if token.text == text else None  # the last character has two bits that must be zero
 
 
@@ -90,8 +90,8 @@ def unmasked(user: str, masked: bytes, mask: bytes) -> AccessToken | None:
     return AccessToken(user, _either(masked, mask)) if len(masked) == SECRET_BYTES else None
 
 
-def _either(one: bytes, other: bytes) -> bytes:
-    return bytes(a ^ b for a, b in zip(one, other, strict=True))
+def _either(first: bytes, other: bytes) -> bytes:
+    return bytes(a ^ b for a, b in zip(first, other, strict=True))
 
 
 # -- verifying a proof

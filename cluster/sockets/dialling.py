@@ -133,7 +133,7 @@ class Dialling:
 
     def reasons(self) -> str:
         """Why there is no connection, for each IP address: in the last failed round, or else so far."""
-        waiting = {one.ip: one.timeout() for one in self._attempts}
+        waiting = {attempt.ip: attempt.timeout() for attempt in self._attempts}
         so_far = explain(self.dialled[0], {**waiting, **self._errors})
         return self._last_reasons or so_far or (LOOKUP_PENDING if self._resolving else "")
 
@@ -205,14 +205,14 @@ class Dialling:
         host = self.dialled[0]
         try:
             async with asyncio.timeout(LOOKUP_OVERDUE_S):  # the lookup continues, for the next round
-                found = await self._resolver.resolve(host)
+                addresses = await self._resolver.resolve(host)
         except TimeoutError:
             self._end_round(TimeoutError(LOOKUP_PENDING), self._last_reasons or LOOKUP_PENDING)
         except Exception as error:
             self._end_round(error, reason_of(error))
         else:
             self._resolving = None
-            self._found[host] = sorted(found, key=lambda ip: ip != self._working_ip)
+            self._found[host] = sorted(addresses, key=lambda ip: ip != self._working_ip)
             self._untried = list(self._found[host])
             self._try_next()
 
@@ -223,7 +223,7 @@ class Dialling:
             self._start(_Attempt(self.dialled, self._untried.pop(0)))
             if self._untried:
                 self._stagger = self._loop.call_later(STAGGER_S, self._try_next)
-        elif all(one.is_overdue for one in self._attempts):
+        elif all(attempt.is_overdue for attempt in self._attempts):
             self._end_round(error_of_round(self._errors), explain(self.dialled[0], self._errors))
 
     def _end_round(self, error: Exception, reasons: str) -> None:
@@ -237,7 +237,7 @@ class Dialling:
         _cancel(self._timer, self._stagger, self._resolving)
         self._timer = self._resolving = None
         self._in_round, self._untried = False, []
-        for attempt in [one for one in self._attempts if one is not kept]:
+        for attempt in [attempt for attempt in self._attempts if attempt is not kept]:
             self._abort(attempt)
 
     # -- an attempt
@@ -297,12 +297,14 @@ class Dialling:
         _cancel(attempt.overdue_timer, attempt.limit_timer)
 
     def _attempt_of(self, connection: Dialled) -> _Attempt | None:
-        return next((one for one in self._attempts if one.connection is connection), None)
+        return next((attempt for attempt in self._attempts if attempt.connection is connection), None)
 
     def _twin_of(self, attempt: _Attempt) -> _Attempt | None:
         """The other attempt at the same IP address and port. At most one of the two is overdue."""
-        others = (one for one in self._attempts if one is not attempt)
-        return next((one for one in others if (one.address, one.ip) == (attempt.address, attempt.ip)), None)
+        others = (other for other in self._attempts if other is not attempt)
+        return next(
+            (other for other in others if (other.address, other.ip) == (attempt.address, attempt.ip)), None
+        )
 
     def _track(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         self._tasks.add(task)
@@ -311,9 +313,9 @@ class Dialling:
 
 
 def _cancel(*pending: asyncio.TimerHandle | asyncio.Task[None] | None) -> None:
-    for one in pending:
-        if one is not None:
-            one.cancel()
+    for waiting in pending:
+        if waiting is not None:
+            waiting.cancel()
 
 
 def explain(host: str, errors: Mapping[str, Exception]) -> str:

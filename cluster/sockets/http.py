@@ -74,8 +74,8 @@ class _ProbingResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        found = await self._resolver.resolve(host)
-        ip = found[0] if len(found) == 1 else await self._responding(host, port, found)
+        addresses = await self._resolver.resolve(host)
+        ip = addresses[0] if len(addresses) == 1 else await self._responding(host, port, addresses)
         family = socket.AF_INET6 if ":" in ip else socket.AF_INET
         flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
         return [ResolveResult(hostname=host, host=ip, port=port, family=family, proto=0, flags=flags)]
@@ -83,7 +83,7 @@ class _ProbingResolver(AbstractResolver):
     async def close(self) -> None:
         """Nothing is held open."""
 
-    async def _responding(self, host: str, port: int, found: list[str]) -> str:
+    async def _responding(self, host: str, port: int, addresses: list[str]) -> str:
         """The first address that responds in HTTP. Raises `OSError` with the reason for each."""
         errors: dict[str, Exception] = {}
 
@@ -95,7 +95,7 @@ class _ProbingResolver(AbstractResolver):
                 return None
             return ip
 
-        chosen = await first_result(found, probe, STAGGER_S)
+        chosen = await first_result(addresses, probe, STAGGER_S)
         if chosen is None:
             raise OSError(explain(host, errors))
         return chosen

@@ -143,15 +143,15 @@ def _start_thread(work: Callable[[], None]) -> None:
 def _look_up(host: str) -> list[str] | str:
     """Ask the system's resolver. Returns the addresses, or why there are none."""
     try:
-        found = unpatched(socket, "getaddrinfo")(host, 0, type=socket.SOCK_STREAM)
+        infos = unpatched(socket, "getaddrinfo")(host, 0, type=socket.SOCK_STREAM)
     except Exception as error:  # an invalid name is a UnicodeError
         return getattr(error, "strerror", None) or str(error) or type(error).__name__
     by_family: dict[int, dict[str, None]] = {}
-    for family, *_, address in found:
+    for family, *_, address in infos:
         scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""
         by_family.setdefault(family, {})[f"{address[0]}{scope}"] = None
     alternating = chain.from_iterable(zip_longest(*by_family.values()))
-    return [one for one in alternating if one is not None] or "the name has no address"
+    return [address for address in alternating if address is not None] or "the name has no address"
 
 
 _lookups = _Lookups()

@@ -88,8 +88,8 @@ def _plain(content: bytes, path: Path) -> bytes:
         cause = "is cut off: it has no -----END line"
     elif b"-----BEGIN " in plain:
         cause = "is not PEM: -----BEGIN needs a line of its own; restore the line breaks"
-    elif found := lookalike_in(text):
-        cause = f"is not PEM: it has {found}"
+    elif lookalike := lookalike_in(text):
+        cause = f"is not PEM: it has {lookalike}"
     else:
         cause = "is not PEM: it has no -----BEGIN line" if plain.strip() else "is empty"
     raise NotText(path, cause)

@@ -136,9 +136,9 @@ class NodeCertificates:
             raise BadCertificates(f"{self._files.cert}: {why_no_tls(error)}{_MORE}") from error
         names = _shown(greeted, contexts, self._me.cluster_name).nodes
         if self._me.name not in names:
-            found = f"names {', '.join(sorted(names))}" if names else "names no node of this cluster"
+            shown_names = f"names {', '.join(sorted(names))}" if names else "names no node of this cluster"
             raise BadCertificates(
-                f"{self._files.cert} {found}; this one needs the URI {self._me.uri}{_MORE}"
+                f"{self._files.cert} {shown_names}; this one needs the URI {self._me.uri}{_MORE}"
             )
         return contexts
 
@@ -176,20 +176,23 @@ def _verified_chain(connection: Any) -> list[bytes]:
     if hasattr(connection, "get_verified_chain"):  # since Python 3.13
         chain: list[bytes] = connection.get_verified_chain()
         return chain
-    return [ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in connection._sslobj.get_verified_chain()]
+    return [
+        ssl.PEM_cert_to_DER_cert(certificate.public_bytes())
+        for certificate in connection._sslobj.get_verified_chain()
+    ]
 
 
 def _seen(files: CertificateFiles) -> list[tuple[int, int, int]]:
     """A fingerprint of the files' metadata, which changes when a file does."""
-    found = []
+    signatures = []
     for path in files:
         if path is not None:
             try:
                 status = os.stat(path)
-                found.append((status.st_mtime_ns, status.st_ino, status.st_size))
+                signatures.append((status.st_mtime_ns, status.st_ino, status.st_size))
             except OSError:
-                found.append((0, 0, 0))
-    return found
+                signatures.append((0, 0, 0))
+    return signatures
 
 
 def _accepting(files: CertificateFiles, *authorities: Path | None) -> ssl.SSLContext:
@@ -246,7 +249,7 @@ def greet(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
     accepting = server.wrap_bio(to_server, to_client, server_side=True)
     talking = [client.wrap_bio(to_client, to_server), accepting]
     while talking:
-        talking = [one for one in talking if not _step_handshake(one)]
+        talking = [side for side in talking if not _step_handshake(side)]
     return accepting
 
 

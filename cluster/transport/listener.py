@@ -157,13 +157,13 @@ class Listener:
         without IPv6."""
         # Two sockets instead of one dual-stack socket, which would report IPv4 clients as `::ffff:a.b.c.d`.
         is_dual_stack = is_ip_address(host) and ipaddress.ip_address(host) == ipaddress.IPv6Address("::")
-        found = [
-            one
+        addresses = [
+            info
             for ip in (["0.0.0.0", "::"] if is_dual_stack else await Resolver().resolve(host))
-            for one in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+            for info in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         ]
         refusal = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
-        for family, kind, protocol, _, address in dict.fromkeys(found):
+        for family, kind, protocol, _, address in dict.fromkeys(addresses):
             try:
                 self._sockets.append(_bound(family, kind, protocol, address, self._backlog))
             except OSError as error:

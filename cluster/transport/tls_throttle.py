@@ -54,15 +54,15 @@ class Records:
         """The number of records that begin in these next bytes."""
         if self._cut:
             data = self._cut + bytes(data)
-        at, end, found = self._to_come, len(data), 0
+        at, end, records = self._to_come, len(data), 0
         if not at and end > _HEADER_BYTES and (data[3] << 8 | data[4]) == end - _HEADER_BYTES:
             self._cut = b""
             return 1  # exactly one record: the common case
         while at + _HEADER_BYTES <= end:
             at += _HEADER_BYTES + (data[at + 3] << 8 | data[at + 4])
-            found += 1
+            records += 1
         self._cut, self._to_come = bytes(data[at:end]), max(0, at - end)
-        return found
+        return records
 
 
 class IterationBudgets(NamedTuple):
@@ -98,9 +98,9 @@ class TlsThrottle(asyncio.BufferedProtocol):
 
     def step_between(self) -> None:
         """Replace the TLS protocol that `start_tls` has just installed, before it receives anything."""
-        found = self._transport.get_protocol()
-        if found is not self:
-            self._tls = cast(asyncio.BufferedProtocol, found)
+        protocol = self._transport.get_protocol()
+        if protocol is not self:
+            self._tls = cast(asyncio.BufferedProtocol, protocol)
             self._transport.set_protocol(self)
             asyncio.get_running_loop().call_soon(self._begin)
 

@@ -105,4 +105,6 @@ def _reach(grants: tuple[Grant, ...], role: Role, names: Names) -> Coverage:
         if role in grant.roles:
             patterns |= {"*"} if grant.is_unscoped else set(getattr(grant, names))
     beginnings = sorted(pattern[:-1] for pattern in patterns if pattern.endswith("*"))
-    return Coverage(frozenset(one for one in patterns if not one.endswith("*")), tuple(beginnings))
+    return Coverage(
+        frozenset(pattern for pattern in patterns if not pattern.endswith("*")), tuple(beginnings)
+    )

@@ -120,9 +120,9 @@ def _blank_chunk(count: int) -> Chunk:
 
 def _public_status(view: dict[str, Any]) -> dict[str, Any]:
     """The cluster status with addresses and leaders, but without sizes, positions and other callers."""
-    partitions = [{**one, **_OF_PARTITION} for one in view["partitions"]]
+    partitions = [{**each, **_OF_PARTITION} for each in view["partitions"]]
     moves = [
-        {**move, "catching_up": [{**one, "missing_entries": None} for one in move["catching_up"]]}
+        {**move, "catching_up": [{**each, "missing_entries": None} for each in move["catching_up"]]}
         for move in view.get("moves", ())
     ]
     return {**view, **_INSTRUMENTS, "partitions": partitions, "moves": moves}

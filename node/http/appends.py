@@ -129,7 +129,7 @@ def request_of(
         _check_reserved(stream, parse_expected(draft.streams[0].expected_version), limits)
         parts = [_part(stream, draft.streams[0], "", limits)]
     elif draft.streams or draft.marks:
-        parts = [_named_part(one, f"streams[{i}]", limits) for i, one in enumerate(draft.streams)]
+        parts = [_named_part(part, f"streams[{i}]", limits) for i, part in enumerate(draft.streams)]
     else:
         raise InvalidRequest("streams: must be a list of at least one, unless there are marks")
     marks = tuple([Mark(mark["name"], mark["position"], mark.get("generation", 0)) for mark in draft.marks])
@@ -141,7 +141,7 @@ def request_of(
     if request.expected_tag != ANY:
         check_expected_tag(request)
     partition_of_append(request, partitions)
-    _check_count(sum(len(one.events) for one in draft.streams), limits)
+    _check_count(sum(len(part.events) for part in draft.streams), limits)
     size = sum(part.size for part in parts)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)

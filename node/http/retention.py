@@ -250,7 +250,7 @@ class RetentionRoutes(ServiceRoutes):
         more: dict[str, Any] = {}
         if is_local:
             more["by_partition"] = [
-                {"partition": partition, "effects": [one._asdict() for one in effects]}
+                {"partition": partition, "effects": [effect._asdict() for effect in effects]}
                 for partition, effects in sorted(by_partition.items())
             ]
         elif is_partial:
@@ -261,7 +261,7 @@ class RetentionRoutes(ServiceRoutes):
         for effect in chain.from_iterable(by_partition.values()):
             sums[effect.prefix] = sums.get(effect.prefix, Effect(effect.prefix)).plus(effect)
         return {
-            "effects": [one._asdict() for one in sums.values()],
+            "effects": [effect._asdict() for effect in sums.values()],
             "partitions_examined": len(by_partition),
             "is_upper_bound": is_partial and has_size and not is_local,
             "warnings": scope_warnings(new.policies, prefixes),

@@ -225,7 +225,9 @@ class RequestContext:
                 if request.history is not None:
                     self.history, self.follows = request.history, True
                 if request.types or request.not_types:
-                    self.size += sum([len(one) + TYPE_BYTES for one in request.types + request.not_types])
+                    self.size += sum(
+                        [len(type_) + TYPE_BYTES for type_ in request.types + request.not_types]
+                    )
 
     def finish(self, result: Result | AllsourceError) -> None:
         """Send the response. Later calls, such as for a result that arrives after the deadline, do nothing.

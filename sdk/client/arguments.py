@@ -58,10 +58,10 @@ def seeds(addresses: str | Iterable[str]) -> list[Address]:
         raise InvalidRequest(
             f'addresses must be "host:port", or several of them, not {describe_value(addresses)}'
         )
-    found = [read_address(address) for address in given]
-    if not found:
+    parsed = [read_address(address) for address in given]
+    if not parsed:
         raise InvalidRequest("a client needs the address of at least one node, as host:port")
-    return found
+    return parsed
 
 
 def secret_of(value: object, tls: object = None) -> str:
@@ -180,7 +180,7 @@ def tls_context(ca: str | Path, cert: str | Path = "", key: str | Path = "") -> 
             f"no certificates can be read from {error.filename}: it {error.strerror}"
         ) from None
     except OSError as error:  # includes ssl's errors, which do not name the file
-        names = ", ".join(str(one) for one in (ca, cert, key) if one)
+        names = ", ".join(str(path) for path in (ca, cert, key) if path)
         raise InvalidRequest(
             f"no certificates can be read from {names}: {error.strerror or error}"
         ) from None

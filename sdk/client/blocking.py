@@ -84,8 +84,8 @@ class BlockingSubscription:
 
     def __iter__(self) -> Iterator[Event]:
         subscription = self._subscription
-        while found := self._next():
-            source, span = found
+        while fetched := self._next():
+            source, span = fetched
             for event in span.events:
                 if subscription.is_closed:
                     return
@@ -96,9 +96,9 @@ class BlockingSubscription:
     def batches(self) -> Iterator[Batch]:
         """See `Subscription.batches`."""
         subscription = self._subscription
-        while found := self._next():
+        while fetched := self._next():
             # Advance here, not in the loop: Ctrl-C may come between the fetch and the yield.
-            source, span = found
+            source, span = fetched
             subscription.passed(source, span.next)
             yield subscription.batch_of(span)
 

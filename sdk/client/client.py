@@ -387,8 +387,8 @@ class Client:
             page = await self.read_stream(POLICY_STREAM, limit=1, backward=True, timeout_s=timeout_s)
         except NotFound:
             return StoredPolicies()
-        found = [StoredPolicies.of(event) for event in page.events]
-        return found[0] if found else StoredPolicies(version=page.current_version)
+        stored = [StoredPolicies.of(event) for event in page.events]
+        return stored[0] if stored else StoredPolicies(version=page.current_version)
 
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None) -> AppendResult:
         request = deletion_request(command, new_event_id(), self._open_dispatcher().map.partitions)

@@ -86,14 +86,14 @@ def read_address(text: str) -> Address:
 
 def members_in(view: Mapping[str, Any]) -> dict[str, Address]:
     """The node addresses in a response of `GET /v1/cluster`. Invalid entries are skipped."""
-    found: dict[str, Address] = {}
+    addresses: dict[str, Address] = {}
     rows = view.get("nodes")
     for row in rows if isinstance(rows, list) else ():
         match row:
             case {"id": str(node), "address": str(address)}:
                 with suppress(InvalidRequest):
-                    found[node] = read_address(address)
-    return found
+                    addresses[node] = read_address(address)
+    return addresses
 
 
 class Routes:

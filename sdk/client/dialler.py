@@ -61,12 +61,12 @@ class Dialler:
 
     def reasons(self, addresses: Iterable[Address] | None = None) -> str:
         """Each of these addresses, by default all, with the reason why it is not connected."""
-        found = []
+        reasons = []
         for address in self._lines if addresses is None else addresses:
             line, failure = self._lines.get(address), self.failures.get(address)
             reason = (line.reasons() if line else "") or (reason_of(failure) if failure else "no response")
-            found.append(f"{written_address(*address)}: {reason}")
-        return "; ".join(found)
+            reasons.append(f"{written_address(*address)}: {reason}")
+        return "; ".join(reasons)
 
     async def close(self) -> None:
         """Close every connection and stop dialling."""

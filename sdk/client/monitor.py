@@ -66,7 +66,7 @@ class ClusterMonitor:
     def tick(self, now: float) -> None:
         """Do whatever is due."""
         self._watch_silence(now)
-        if self.is_used or any(one.pending for one in self._routes.open.values()):
+        if self.is_used or any(connection.pending for connection in self._routes.open.values()):
             self._refresh_at = min(self._refresh_at, self._refreshed_at + _REFRESH_EVERY_S)
         if now >= self._refresh_at and not (self._awaiting_status - self._routes.silent):
             self._refresh(now)

@@ -53,18 +53,18 @@ class SameCluster(NoOriginCheck):
         self.is_given = bool(founding_id)
 
     def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
-        found = origin.founding_id if origin is not None else ""
-        self.founding_id = self.founding_id or found
-        if found in ("", self.founding_id):
+        theirs = origin.founding_id if origin is not None else ""
+        self.founding_id = self.founding_id or theirs
+        if theirs in ("", self.founding_id):
             return
         if self.is_given:  # the caller has said which cluster counts, so its other nodes stay in use
             raise ProtocolError(
                 WRONG_CLUSTER,
-                f"node {node_id} belongs to the cluster with founding id {found}, not {self.founding_id}",
+                f"node {node_id} belongs to the cluster with founding id {theirs}, not {self.founding_id}",
             )
         raise ProtocolError(
             WRONG_CLUSTER,
-            f"node {node_id} belongs to another cluster (founding id {found}) than the one this client "
+            f"node {node_id} belongs to another cluster (founding id {theirs}) than the one this client "
             f"reached first ({self.founding_id}). If the cluster was re-created on purpose, open a new "
             "client. Otherwise a node was wiped and has founded a second cluster: stop that node, and "
             "replace it with `allsource cluster replace`",

@@ -92,24 +92,24 @@ async def whole_stream(first: ReadStream, start: Send) -> AsyncGenerator[Event, 
         while ahead:
             call = ahead.popleft()
             try:
-                found = stream_events(await call.future, call)
+                page = stream_events(await call.future, call)
             except NotFound as missing:
                 if end and deleted_at(missing):
                     _check_not_deleted(first, begin, end, deleted_at(missing) + 1)
                 raise
             if end and first.forward:
-                _check_not_deleted(first, begin, end, found.first_version)
-            end, begin = end or found.current_version, begin or found.first_version
-            if found.next_from and (found.next_from <= end or not first.forward):
-                last = found.events[-1].version if found.events else first.from_version
+                _check_not_deleted(first, begin, end, page.first_version)
+            end, begin = end or page.current_version, begin or page.first_version
+            if page.next_from and (page.next_from <= end or not first.forward):
+                last = page.events[-1].version if page.events else first.from_version
                 if last:
-                    check_advance(*((last, found.next_from) if first.forward else (found.next_from, last)))
-                first = first._replace(from_version=found.next_from)
+                    check_advance(*((last, page.next_from) if first.forward else (page.next_from, last)))
+                first = first._replace(from_version=page.next_from)
                 ahead.append(await start(first))
-            for event in found.events:
+            for event in page.events:
                 yield event
             if not ahead and not first.forward:
-                _check_not_deleted(first, begin, end, found.first_version)
+                _check_not_deleted(first, begin, end, page.first_version)
     finally:
         abandon(ahead)
 
@@ -136,19 +136,19 @@ async def collect(
     while True:
         call = await start(read if one_page else read._replace(limit=min(limit - len(events), PAGE_EVENTS)))
         page: Page = await call.future
-        found = unpack(page, call)
+        unpacked = unpack(page, call)
         if isinstance(page, StreamPage) and page.first_version > 1:
             left = [event for event in events if event.version >= page.first_version]
             events, deleted = left, deleted + len(events) - len(left)
-        events += found.events
-        end, deleted = end or newest_of(page), deleted + found.deleted
+        events += unpacked.events
+        end, deleted = end or newest_of(page), deleted + unpacked.deleted
         is_last = not page.next_from or (read.forward and page.next_from > end)
         is_emptied = not events and (page.slices or page.deleted) and not _is_filtered(read)
         is_enough = not is_emptied if one_page else len(events) >= limit
         if is_last or is_enough:
-            if (len(events), deleted) == (len(found.events), found.deleted):
-                return found
-            return replace(found, events=events[:limit], deleted=deleted)
+            if (len(events), deleted) == (len(unpacked.events), unpacked.deleted):
+                return unpacked
+            return replace(unpacked, events=events[:limit], deleted=deleted)
         if number := read[1]:
             check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
         read = read_from(read, page.next_from)
@@ -173,12 +173,12 @@ async def scan(
                 read = first._replace(partition=partition, from_position=position)
                 ahead.append(_PendingPage(await start(read), position, end))
             call, position, end = ahead.popleft()
-            found: PartitionPage = await call.future
-            end = end or found.last_position
-            if found.next_from <= end:
-                check_advance(position, found.next_from)
-                todo.appendleft((found.partition, found.next_from, end))
-            yield FetchedPage(call, found)
+            page: PartitionPage = await call.future
+            end = end or page.last_position
+            if page.next_from <= end:
+                check_advance(position, page.next_from)
+                todo.appendleft((page.partition, page.next_from, end))
+            yield FetchedPage(call, page)
     finally:
         abandon(asked.call for asked in ahead)
 
@@ -188,8 +188,8 @@ async def events_of(
 ) -> AsyncGenerator[Event, None]:
     """The events of pages, one by one."""
     async with aclosing(pages):
-        async for call, found in pages:
-            for event in wanted_of(found, call):
+        async for call, page in pages:
+            for event in wanted_of(page, call):
                 yield event
 
 
@@ -198,8 +198,8 @@ async def without_calls(
 ) -> AsyncGenerator[PartitionPage, None]:
     """The pages without their calls."""
     async with aclosing(pages):
-        async for call, found in pages:
-            yield checked(found, call)
+        async for call, page in pages:
+            yield checked(page, call)
 
 
 async def list_streams(start: Send, first: ListStreams, partitions: Sequence[int]) -> list[StreamInfo]:

@@ -63,7 +63,9 @@ class BoundedContext:
         """Record the snapshots that `select_events` would not withhold. Those of an aggregate that was
         created again would conflict with its predecessor's, after its events are saved."""
         usable = [
-            one for one in snapshots if await originals.removals(events, one.originator_id) == Removals()
+            snapshot
+            for snapshot in snapshots
+            if await originals.removals(events, snapshot.originator_id) == Removals()
         ]
         with suppress(StreamDeleted):  # only the snapshots were deleted forever
             if usable:
@@ -75,14 +77,14 @@ class BoundedContext:
     ) -> list[StoredEvent]:
         """Select an originator's events by version. Snapshots are withheld once any of its events was
         removed, because they would bring that data back."""
-        found = await self.sequences.select(events, originator_id, wanted)
+        selected = await self.sequences.select(events, originator_id, wanted)
         if (
-            found
+            selected
             and self._originals
             and await self._originals.removals(events, originator_id) != Removals()
         ):
             return []
-        return [stored_event(event, self.sequences.prefix) for event in found]
+        return [stored_event(event, self.sequences.prefix) for event in selected]
 
     async def select_notifications(
         self,
@@ -99,15 +101,15 @@ class BoundedContext:
         tracking_id = max(0, (start or 0) - inclusive_of_start)
         after = ids.tracked_number(tracking_id)
         last = None if stop is None else ids.last_number(stop)
-        found = await self._page(events, after + 1, limit, last, tuple(topics))
+        selected = await self._page(events, after + 1, limit, last, tuple(topics))
         is_follower = after and not inclusive_of_start  # other callers may ask for a page past the end
         if (
             is_follower
-            and not found
+            and not selected
             and after > await feed_of(events).newest(self.sequences.source(events))
         ):
             raise ids.rejection(tracking_id, "does not exist: this is another store, or an older copy")
-        return [notification(event, self.sequences.prefix, ids) for event in found]
+        return [notification(event, self.sequences.prefix, ids) for event in selected]
 
     async def _page(
         self,
@@ -125,27 +127,27 @@ class BoundedContext:
         tag = self.sequences.tag
         # Only an unfiltered read shows which numbers are deleted.
         types = wanted if wanted and not await self._may_have_deletions(events) else None
-        found: list[Event] = []
+        selected: list[Event] = []
         size = limit
-        while len(found) < limit:
+        while len(selected) < limit:
             page = await events.read_tag(tag, from_number=first, limit=size, types=types)
             is_last = len(page) < size or (stop is not None and page[-1].tag_number >= stop)
             page = [event for event in page if stop is None or event.tag_number <= stop]
-            left = limit - len(found)
-            matching = [one for one in page if not wanted or one.type in wanted]
-            if len(live := [one for one in matching if not one.erased]) >= left:
-                page = [one for one in page if one.tag_number <= live[left - 1].tag_number]
+            left = limit - len(selected)
+            matching = [event for event in page if not wanted or event.type in wanted]
+            if len(live := [event for event in matching if not event.erased]) >= left:
+                page = [event for event in page if event.tag_number <= live[left - 1].tag_number]
             if page:
                 last = page[-1].tag_number
                 deleted = 0 if types else last + 1 - first - len(page)
-                found += deliverable(
-                    tag, first, last, [one for one in matching if one.tag_number <= last], deleted
+                selected += deliverable(
+                    tag, first, last, [event for event in matching if event.tag_number <= last], deleted
                 )
                 first = last + 1
             if is_last:
                 break
             size = max(size, min(2 * size, _PAGE))
-        return found
+        return selected
 
     async def _may_have_deletions(self, events: EventStreamRepository) -> bool:
         try:
@@ -178,8 +180,8 @@ class BoundedContext:
 
     async def max_tracking_id(self, events: EventStreamRepository, source: str) -> int | None:
         """The position in this source's sequence; None if there is none."""
-        found = await events.get_mark(self.sequences.partition(events), self._name(source))
-        return None if found is None else found.position
+        mark = await events.get_mark(self.sequences.partition(events), self._name(source))
+        return None if mark is None else mark.position
 
     def _mark(self, tracking: Tracking) -> Mark:
         source, position = tracked(tracking)

@@ -70,9 +70,9 @@ def behind(event: NewEvent, highest: int) -> NewEvent:
 
 def versions_of(event: Event) -> Versions:
     """An event's versions. For an event that another program appended, they are its stream version."""
-    found = _metadata_of(event)
-    version = found.get(VERSION, event.version)
-    return Versions(version, found.get(HIGHEST, version))
+    metadata = _metadata_of(event)
+    version = metadata.get(VERSION, event.version)
+    return Versions(version, metadata.get(HIGHEST, version))
 
 
 def stored_event(event: Event, prefix: str) -> StoredEvent:

@@ -41,27 +41,27 @@ class NotificationIds:
         for fork in lineage:
             if fork.cause == CONTINUED:
                 base = (len(self._ranges) * _HISTORIES + fork.history % _HISTORIES) * _NUMBERS
-                self._ranges = [one._replace(last=min(one.last, fork.after)) for one in self._ranges]
+                self._ranges = [span._replace(last=min(span.last, fork.after)) for span in self._ranges]
                 self._ranges.append(_Range(base, fork.after, NUMBER_MAX))
 
     def id_of(self, number: int) -> int:
         """The id of the event with this tag number."""
-        return number + next(one.base for one in reversed(self._ranges) if one.after < number)
+        return number + next(span.base for span in reversed(self._ranges) if span.after < number)
 
     def last_number(self, up_to_id: int) -> int:
         """The highest tag number whose id is at most this one; 0 if there is none."""
-        reached = [one for one in self._ranges if one.base <= up_to_id]
-        return max((min(one.last, max(one.after, up_to_id - one.base)) for one in reached), default=0)
+        reached = [span for span in self._ranges if span.base <= up_to_id]
+        return max((min(span.last, max(span.after, up_to_id - span.base)) for span in reached), default=0)
 
     def tracked_number(self, tracking_id: int) -> int:
         """The tag number after which a follower with this id continues. Raises `HistoryChanged` if the
         follower has processed an event that this store does not have."""
         number = tracking_id % _NUMBERS
-        found = next((one for one in self._ranges if one.base == tracking_id - number), None)
-        if found is None:
+        issuing = next((span for span in self._ranges if span.base == tracking_id - number), None)
+        if issuing is None:
             raise self.rejection(tracking_id, "belongs to another store, or to another restore of this one")
-        if number > found.last:
-            resumed = self.id_of(found.last + 1) - 1
+        if number > issuing.last:
+            resumed = self.id_of(issuing.last + 1) - 1
             raise self.rejection(
                 tracking_id,
                 "was lost in a restore or a forced recovery",

@@ -133,15 +133,15 @@ class Sequences:
         Raises `IntegrityError` for a version that exists, and the errors of `events.append`.
         """
         new = [
-            _New(f"{self.prefix}{one.originator_id}", one.originator_version, new_event(one))
-            for one in stored
+            _New(f"{self.prefix}{item.originator_id}", item.originator_version, new_event(item))
+            for item in stored
         ]
         is_sure = False
         while True:
             heads: dict[str, OriginatorHead] = {}
-            for one in new:
-                if one.stream not in heads:
-                    heads[one.stream] = await self._head(events, one, read=is_sure)
+            for item in new:
+                if item.stream not in heads:
+                    heads[item.stream] = await self._head(events, item, read=is_sure)
             try:
                 appends = await self._arranged(events, new, heads)
                 result = await append_idempotently(partial(events.append, *appends, marks=marks))
@@ -207,13 +207,13 @@ class Sequences:
             heads[stream] = OriginatorHead(before.version + 1, max(version, before.highest))
             placed.append((stream, "any" if stream in checked else before.version, event))
             checked.add(stream)
-        runs = [list(run) for _, run in groupby(placed, key=lambda one: one[0])]
+        runs = [list(run) for _, run in groupby(placed, key=lambda row: row[0])]
         return [StreamAppend(run[0][0], [event for *_, event in run], run[0][1]) for run in runs]
 
-    async def _is_there(self, events: EventStreamRepository, before: Sequence[_New], one: _New) -> bool:
-        if any(other[:2] == one[:2] for other in before):
+    async def _is_there(self, events: EventStreamRepository, before: Sequence[_New], wanted: _New) -> bool:
+        if any(other[:2] == wanted[:2] for other in before):
             return True
-        return bool(await self._backward(events, one.stream, Range(one.version - 1, one.version)))
+        return bool(await self._backward(events, wanted.stream, Range(wanted.version - 1, wanted.version)))
 
     # -- reading
 
@@ -226,10 +226,10 @@ class Sequences:
             return []
         if self._may_come_late:
             return [event for event in await self._backward(events, stream, wanted) if not event.erased]
-        found = await (self._backward if wanted.desc else self._forward)(events, stream, wanted)
-        if any(event.erased for event in found):
+        selected = await (self._backward if wanted.desc else self._forward)(events, stream, wanted)
+        if any(event.erased for event in selected):
             raise _incomplete(stream, "erased")
-        return found
+        return selected
 
     async def _forward(self, events: EventStreamRepository, stream: str, wanted: Range) -> list[Event]:
         """Read an ordered stream. Its originator versions normally start at 0 or 1 without gaps, so the
@@ -241,21 +241,22 @@ class Sequences:
             if up_to < 1:
                 return []
             limit = up_to if limit is None else min(limit, up_to)
-        found = await _read(events, stream, from_version=start, limit=limit)
-        if found is None:
+        read = await _read(events, stream, from_version=start, limit=limit)
+        if read is None:
             return []
-        if not found or versions_of(found[0]).version > start or _is_shifted(found[0], start):
+        if not read or versions_of(read[0]).version > start or _is_shifted(read[0], start):
             if start > 1 or limit is not None:
-                found = await _read(events, stream, limit=None) or []
-            await _check_beginning(events, stream, found, wanted)
-        if found and limit is None:
-            self._heads.put(stream, _head_at(found[-1]))
+                read = await _read(events, stream, limit=None) or []
+            await _check_beginning(events, stream, read, wanted)
+        if read and limit is None:
+            self._heads.put(stream, _head_at(read[-1]))
         # An erased event has lost its originator version, so it may be a wanted one.
-        return [one for one in found if one.erased or wanted.holds(versions_of(one).version)][: wanted.most]
+        selected = [event for event in read if event.erased or wanted.holds(versions_of(event).version)]
+        return selected[: wanted.most]
 
     async def _backward(self, events: EventStreamRepository, stream: str, wanted: Range) -> list[Event]:
         """Read backward from the end until no earlier event can match."""
-        found: list[tuple[int, int, Event]] = []
+        matches: list[tuple[int, int, Event]] = []
         start = None if wanted.lte is None or self._may_come_late else max(1, wanted.lte + 1)
         limit = _PAGE if wanted.most is None or not wanted.desc else wanted.most + (wanted.lte is not None)
         is_guess = True
@@ -272,11 +273,11 @@ class Sequences:
             for event in page:
                 version, highest = versions_of(event)
                 if wanted.holds(version):
-                    found.append((version, event.version, event))
-                if _is_enough(found, wanted, highest - (version == highest)):
-                    return _chosen(found, wanted)
+                    matches.append((version, event.version, event))
+                if _is_enough(matches, wanted, highest - (version == highest)):
+                    return _chosen(matches, wanted)
             if not page or page[-1].version == 1:
-                return _chosen(found, wanted)
+                return _chosen(matches, wanted)
             start, limit = page[-1].version - 1, 4 * limit
 
 
@@ -318,17 +319,17 @@ def _incomplete(stream: str, how: str) -> EventsDeleted:
     )
 
 
-def _is_enough(found: Sequence[tuple[int, int, Event]], wanted: Range, highest_before: int) -> bool:
+def _is_enough(matches: Sequence[tuple[int, int, Event]], wanted: Range, highest_before: int) -> bool:
     """Whether the selection is complete, given that all remaining versions are at most `highest_before`."""
     if wanted.gt is not None and highest_before <= wanted.gt:
         return True
-    if not wanted.desc or wanted.most is None or len(found) < wanted.most:
+    if not wanted.desc or wanted.most is None or len(matches) < wanted.most:
         return False
-    return heapq.nlargest(wanted.most, found)[-1][0] > highest_before
+    return heapq.nlargest(wanted.most, matches)[-1][0] > highest_before
 
 
-def _chosen(found: list[tuple[int, int, Event]], wanted: Range) -> list[Event]:
-    return [event for *_, event in sorted(found, reverse=wanted.desc)][: wanted.most]
+def _chosen(matches: list[tuple[int, int, Event]], wanted: Range) -> list[Event]:
+    return [event for *_, event in sorted(matches, reverse=wanted.desc)][: wanted.most]
 
 
 def _head_at(event: Event) -> OriginatorHead:
@@ -350,18 +351,18 @@ async def _read(
         return None
 
 
-def deliverable(tag: str, first: int, last: int, found: Sequence[Event], deleted: int) -> list[Event]:
+def deliverable(tag: str, first: int, last: int, events: Sequence[Event], deleted: int) -> list[Event]:
     """The events of the numbers `first` to `last` that are not erased. Logs what the reader misses.
 
     The library has no notification for a removed event, and an error would stop a follower for good.
     """
-    kept = [event for event in found if not event.erased]
-    if deleted or len(kept) < len(found):
+    kept = [event for event in events if not event.erased]
+    if deleted or len(kept) < len(events):
         _log.warning(
             "a reader of %s skips %d deleted and %d erased events among the notifications %d to %d",
             tag,
             deleted,
-            len(found) - len(kept),
+            len(events) - len(kept),
             first,
             last,
         )

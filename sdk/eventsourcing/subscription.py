@@ -81,8 +81,8 @@ class NotificationFetcher:
         self._following.passed(source, span.next)
         if self._following.history_of(source) != current_history(self._ids.lineage):
             self._ids = await self._current_ids(events)
-        found = deliverable(sequences.tag, span.first, span.next - 1, span.events, span.deleted)
-        return [notification(event, sequences.prefix, self._ids) for event in reversed(found)]
+        delivered = deliverable(sequences.tag, span.first, span.next - 1, span.events, span.deleted)
+        return [notification(event, sequences.prefix, self._ids) for event in reversed(delivered)]
 
     async def _current_ids(self, events: EventStreamRepository) -> NotificationIds:
         """Like the subscription itself, this waits for an unavailable store."""

@@ -235,14 +235,14 @@ class ClusterRepository(EventStreamRepository):
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         options = _OPTIONS.get()
-        found = await self._link.read_mark(
+        state = await self._link.read_mark(
             partition,
             name,
             consistency=options.consistency,
             token=options.token,
             timeout_s=options.timeout_s(),
         )
-        return MarkAt(found.position, found.generation, found.index, 0) if found.index else None
+        return MarkAt(state.position, state.generation, state.index, 0) if state.index else None
 
     def _feed(self, prefix: str) -> Feed:
         """Any replica can serve a subscription, so it survives a node failure."""
@@ -278,7 +278,7 @@ class ClusterRepository(EventStreamRepository):
 
     async def count_streams(self) -> int:
         stats = await asyncio.gather(*map(self.partition_stats, range(self.partition_count)))
-        return sum(one.stream_count for one in stats)
+        return sum(partition_stats.stream_count for partition_stats in stats)
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
         options = _OPTIONS.get()
@@ -289,15 +289,15 @@ class ClusterRepository(EventStreamRepository):
 
 def open_cluster(address: str) -> ClusterRepository:
     """The repository at an address that begins with `allsource:` (`storage.repository` calls it)."""
-    found = read_cluster_address(address, os.environ)
+    parsed = read_cluster_address(address, os.environ)
     return ClusterRepository(
-        found.hosts,
-        secret=found.secret,
-        cluster_id=found.cluster_id,
-        founding_id=found.founding_id,
-        name=found.name,
-        timeout_s=found.timeout_s,
-        tls=tls_context(found.ca, found.cert, found.key) if found.ca else None,
+        parsed.hosts,
+        secret=parsed.secret,
+        cluster_id=parsed.cluster_id,
+        founding_id=parsed.founding_id,
+        name=parsed.name,
+        timeout_s=parsed.timeout_s,
+        tls=tls_context(parsed.ca, parsed.cert, parsed.key) if parsed.ca else None,
     )
 
 

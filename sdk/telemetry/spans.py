@@ -71,10 +71,10 @@ def context_of(event: Event) -> Context | None:
     if b"traceparent" not in event.metadata:
         return None
     try:
-        found = _traced_in(event.metadata)
+        traced = _traced_in(event.metadata)
     except ValueError:  # metadata may be any bytes
         return None
-    return _propagator.extract(msgspec.to_builtins(found), Context())
+    return _propagator.extract(msgspec.to_builtins(traced), Context())
 
 
 def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E:

@@ -165,7 +165,7 @@ class Faults:
         event_id = unpack_chunks(request.parts[0].chunks)[0][0]
         now_s = self._loop.time()
         faults = self._unknown
-        return next((one for one in faults if one.takes(event_id, source, now_s, timeout_ms)), None)
+        return next((fault for fault in faults if fault.takes(event_id, source, now_s, timeout_ms)), None)
 
     def _swallowed(self, reply: Reply, timeout_ms: int, source: RequestSource | None) -> Reply:
         """Drop the response. A native client times out by itself; an HTTP client gets the node's

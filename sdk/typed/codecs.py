@@ -82,7 +82,7 @@ class _Pydantic(Generic[T]):
         try:
             return self._adapter.validate_json(data)
         except self._error as error:  # pydantic's own message has several lines and a URL
-            faults = [f"{_place(one['loc'])}{one['msg']}" for one in error.errors()]
+            faults = [f"{_place(problem['loc'])}{problem['msg']}" for problem in error.errors()]
             raise ValueError("; ".join(faults)) from None
 
 

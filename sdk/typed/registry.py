@@ -248,10 +248,16 @@ class EventTypes(Generic[V]):
         """Check that the registrations are consistent, and accept no more. Raises `InvalidRequest`."""
         if self._closed:
             return
-        for one in self._registered.values():
-            _check_is_in_use(one.cls)
-        ways = plan({type_: one.schema.version for type_, one in self._registered.items()}, self._steps)
-        codecs = {type_: one.codec or codec_for(one.cls) for type_, one in self._registered.items()}
+        for registration in self._registered.values():
+            _check_is_in_use(registration.cls)
+        ways = plan(
+            {type_: registration.schema.version for type_, registration in self._registered.items()},
+            self._steps,
+        )
+        codecs = {
+            type_: registration.codec or codec_for(registration.cls)
+            for type_, registration in self._registered.items()
+        }
         for way in ways.values():
             if codecs[way.to.type].encoding != JSON:
                 raise InvalidRequest(f"upcasters convert JSON, and the data of {way.to.type} is binary")

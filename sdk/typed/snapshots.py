@@ -70,7 +70,7 @@ class _SnapshotMetadata(msgspec.Struct, omit_defaults=True):
     """What had been removed from the stream before the events were read."""
 
 
-class _Found(NamedTuple):
+class _Snapshot(NamedTuple):
     """The starting point of a load: a snapshot, or the initial state."""
 
     state: Any
@@ -88,7 +88,7 @@ class _Current(NamedTuple, Generic[S]):
     loaded: Loaded[S]
     last: Event | None
     """The stream's newest event."""
-    found: _Found
+    snapshot: _Snapshot
     """Where reading began."""
 
 
@@ -142,11 +142,11 @@ class Snapshots(Generic[S, V]):
         Raises `UnreadableEvent`, `EventsDeleted` for a truncated stream, and the errors of reading it.
         """
         now = await self._current(stream)
-        start = max(now.found.version, now.found.removals.first_version - 1)
+        start = max(now.snapshot.version, now.snapshot.removals.first_version - 1)
         is_due = 0 < self._every <= now.loaded.version - start
-        if now.last is not None and is_due and now.found.number != "any":
+        if now.last is not None and is_due and now.snapshot.number != "any":
             try:
-                await self._save(stream, now.loaded, now.last, now.found.number, now.found.removals)
+                await self._save(stream, now.loaded, now.last, now.snapshot.number, now.snapshot.removals)
             except WrongExpectedVersion:
                 pass  # another writer has just taken one
             except AllsourceError as error:
@@ -159,8 +159,8 @@ class Snapshots(Generic[S, V]):
         now = await self._current(stream)
         if now.last is None:
             raise NotFound(f"there is no stream {stream!r} to take a snapshot of", stream=stream)
-        if now.loaded.version > now.found.version:
-            await self._save(stream, now.loaded, now.last, now.found.number, now.found.removals)
+        if now.loaded.version > now.snapshot.version:
+            await self._save(stream, now.loaded, now.last, now.snapshot.number, now.snapshot.removals)
         return now.loaded
 
     # -- removing
@@ -206,7 +206,7 @@ class Snapshots(Generic[S, V]):
     async def _current(self, stream: str) -> _Current[S]:
         tries = 1
         while True:
-            (removals, version), found = await asyncio.gather(self._extent(stream), self._newest(stream))
+            (removals, version), snapshot = await asyncio.gather(self._extent(stream), self._newest(stream))
             if removals.is_truncated and not self._folds_truncated:
                 raise EventsDeleted(
                     f"stream {stream!r} is truncated before version {removals.first_version}, so its state"
@@ -214,21 +214,21 @@ class Snapshots(Generic[S, V]):
                     stream=stream,
                     count=removals.first_version - 1,
                 )
-            if found.removals != removals or version < removals.first_version:
-                found = self._beginning(found.number, removals)
+            if snapshot.removals != removals or version < removals.first_version:
+                snapshot = self._beginning(snapshot.number, removals)
             if version < removals.first_version:
-                return _Current(Loaded(found.state, version), None, found)
+                return _Current(Loaded(snapshot.state, version), None, snapshot)
             try:
-                loaded, last = await self._replay(stream, found, version)
+                loaded, last = await self._replay(stream, snapshot, version)
                 if last is None:  # the snapshot's last event is not in the stream
-                    found = self._beginning(found.number, removals)
-                    loaded, last = await self._replay(stream, found, version)
+                    snapshot = self._beginning(snapshot.number, removals)
+                    loaded, last = await self._replay(stream, snapshot, version)
             except (EventsDeleted, NotFound):
                 if tries == _TRIES:
                     raise
                 tries += 1
             else:
-                return _Current(loaded, last, found)
+                return _Current(loaded, last, snapshot)
 
     async def _extent(self, stream: str) -> tuple[Removals, int]:
         """What was removed from the stream, and its version; 0 if it does not exist."""
@@ -237,10 +237,10 @@ class Snapshots(Generic[S, V]):
             return removals_of(info), info.current_version
         return _INTACT, 0
 
-    def _beginning(self, number: Expectation, removals: Removals = _INTACT) -> _Found:
-        return _Found(self._initial(), 0, "", number, removals)
+    def _beginning(self, number: Expectation, removals: Removals = _INTACT) -> _Snapshot:
+        return _Snapshot(self._initial(), 0, "", number, removals)
 
-    async def _newest(self, stream: str) -> _Found:
+    async def _newest(self, stream: str) -> _Snapshot:
         try:
             event = await self._read_newest(stream)
             if event is None:  # a retention policy has deleted them all
@@ -253,7 +253,7 @@ class Snapshots(Generic[S, V]):
             return self._beginning("any")
         try:
             of = _decode(event.metadata)
-            return _Found(
+            return _Snapshot(
                 self._codec.decode(event.data), of.version, of.event_id, event.version, of.removals
             )
         except Exception as error:  # the class's own validation may raise anything
@@ -262,8 +262,8 @@ class Snapshots(Generic[S, V]):
 
     async def _read_newest(self, stream: str) -> Event | None:
         async def read(name: str) -> Event | None:
-            async with aclosing(pages(self._events.base, name, None, True, 1)) as found:
-                return next(iter(await anext(found)), None)
+            async with aclosing(pages(self._events.base, name, None, True, 1)) as snapshot_pages:
+                return next(iter(await anext(snapshot_pages)), None)
 
         is_scoped = self._is_scoped
         try:
@@ -277,19 +277,21 @@ class Snapshots(Generic[S, V]):
             self._is_scoped = not is_scoped
             return event
 
-    async def _replay(self, stream: str, found: _Found, version: int) -> tuple[Loaded[S], Event | None]:
+    async def _replay(
+        self, stream: str, snapshot: _Snapshot, version: int
+    ) -> tuple[Loaded[S], Event | None]:
         """The state after all events, and the last event. That is None if the first one is not the
         snapshot's last event. Raises `EventsDeleted` if events up to `version` have gone meanwhile."""
-        state, last = found.state, None
-        start = found.version or found.removals.first_version
+        state, last = snapshot.state, None
+        start = snapshot.version or snapshot.removals.first_version
         async with aclosing(pages(self._events.base, stream, start, False, None)) as read:
             async for page in read:
                 if last is None and start <= version and (not page or page[0].version > start):
                     raise overtaken(stream, start, page[0].version if page else version + 1)
                 for event in page:
-                    if event.version > found.version:
+                    if event.version > snapshot.version:
                         state = self._evolve(state, self._events.types.to_value(event))
-                    elif event.uuid.hex != found.event_id:
+                    elif event.uuid.hex != snapshot.event_id:
                         return Loaded(state, 0), None
                     last = event
         return Loaded(state, last.version if last is not None else 0), last

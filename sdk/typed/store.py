@@ -36,8 +36,8 @@ class TypedBatch(NamedTuple, Generic[V]):
     @property
     def deleted(self) -> int:
         """See `Batch.deleted`."""
-        found: int = getattr(self, "_deleted", 0)
-        return found
+        count: int = getattr(self, "_deleted", 0)
+        return count
 
 
 class _TypedBatchWithDeleted(TypedBatch[V]):
@@ -90,8 +90,8 @@ class TypedSubscription(Generic[V]):
     async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         """Yield batches of events, each with the cursor after it."""
         base = self.base
-        while found := await base.next_unless_closed():
-            source, span = found
+        while fetched := await base.next_unless_closed():
+            source, span = fetched
             self._unreported += span.deleted
             values: list[Recorded[V]] = []
             following = span.next
@@ -212,8 +212,8 @@ class Typed(Generic[V]):
         self, stream: str, *, from_version: int | None = None, backward: bool = False
     ) -> AsyncGenerator[Recorded[V], None]:
         """Iterate over every event of a stream with `async for`."""
-        async with aclosing(pages(self.base, stream, from_version, backward, None)) as found:
-            async for page in found:
+        async with aclosing(pages(self.base, stream, from_version, backward, None)) as stream_pages:
+            async for page in stream_pages:
                 for event in page:
                     yield self.types.recorded(event)
 

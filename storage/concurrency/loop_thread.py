@@ -202,17 +202,17 @@ class LoopThread:
             raise
         return self._outcome(submitted, writes=False)
 
-    def each(self, found: AsyncGenerator[_T, None], at_once: int) -> Iterator[_T]:
+    def each(self, items: AsyncGenerator[_T, None], at_once: int) -> Iterator[_T]:
         """Iterate in batches, because a thread switch costs more than an event.
 
         Closing the iterator does not block: the garbage collector may do it in any thread.
         """
         try:
-            while batch := self.request(_take_batch(found, at_once)):
+            while batch := self.request(_take_batch(items, at_once)):
                 yield from batch
         finally:
             if not self._is_finalizing() and self._refusal() is None:
-                self._submit(found.aclose(), lambda: None)
+                self._submit(items.aclose(), lambda: None)
 
     def _result(self, coroutine: Coroutine[Any, Any, _T], stall_s: float, *, writes: bool) -> _T:
         done = threads.Wakeup()
@@ -372,10 +372,10 @@ def _shut_down(loop: asyncio.AbstractEventLoop) -> None:
         loop.close()
 
 
-async def _take_batch(found: AsyncGenerator[_T, None], at_once: int) -> list[_T]:
+async def _take_batch(items: AsyncGenerator[_T, None], at_once: int) -> list[_T]:
     batch: list[_T] = []
-    async for one in found:
-        batch.append(one)
+    async for item in items:
+        batch.append(item)
         if len(batch) == at_once:
             break
     return batch

@@ -285,11 +285,11 @@ class LogRepository(EventStreamRepository):
 
     async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
         storage, partition, most = self._storage, self._partition_of(read), read.limit
-        found: list[Event] = []
+        collected: list[Event] = []
         end, newest, dropped, position = self._end(partition), 0, 0, 0
         hides_records = isinstance(read, ReadPartition) and not records and read.prefix[:1] != SYSTEM_PREFIX
         try:
-            while len(found) < most:
+            while len(collected) < most:
                 self._reader.last_positions[partition] = end.last_index, end.next_position - 1
                 page = self._reader.page(read, partition, end.last_index)
                 events = page.events()
@@ -298,14 +298,14 @@ class LogRepository(EventStreamRepository):
                 wanted = of_types(events, read.types, read.not_types)
                 if isinstance(page, PartitionPage) and hides_records and _has_system_streams(page):
                     wanted = [event for event in wanted if not is_unlisted(event.stream)]
-                found += wanted
-                if len(found) >= most or not page.next_from:
+                collected += wanted
+                if len(collected) >= most or not page.next_from:
                     break
                 newest = newest or newest_of(page)
                 if read.forward and page.next_from > newest:
                     break
                 dropped += len(events) - len(wanted)  # pages grow while their events are dropped
-                read = read_from(read, page.next_from)._replace(limit=max(most - len(found), dropped))
+                read = read_from(read, page.next_from)._replace(limit=max(most - len(collected), dropped))
                 if not isinstance(read, ReadStream):
                     await asyncio.sleep(0)  # a long scan must not block the loop
                     self._still(storage)
@@ -318,14 +318,14 @@ class LogRepository(EventStreamRepository):
             await self._wait_until_durable(partition, index)
         if not isinstance(read, ReadStream):
             await asyncio.sleep(0)  # a caller that reads in a loop must let other tasks run
-        return found[:most]
+        return collected[:most]
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         self._end(partition)
-        found = self._storage.mark(partition, name)
-        if found is not None:
-            await self._wait_until_durable(partition, found.index)
-        return found
+        mark = self._storage.mark(partition, name)
+        if mark is not None:
+            await self._wait_until_durable(partition, mark.index)
+        return mark
 
     # -- checkpoints
 
@@ -356,17 +356,17 @@ class LogRepository(EventStreamRepository):
         storage = self._storage
         self._end(partition)
         _, prefix, after, most = wanted
-        found: list[StreamInfo] = []
+        listed: list[StreamInfo] = []
         while True:
             infos, after, index = self._reader.streams(partition, prefix, after, most, NUMBER_MAX)
-            found += infos
+            listed += infos
             await self._wait_until_durable(partition, max(index, self._record_index(partition)))
-            if not after or len(found) >= wanted.limit:
+            if not after or len(listed) >= wanted.limit:
                 break
             most = min(2 * most, _PAGE)  # deleted streams took up the page
             await asyncio.sleep(0)
             self._still(storage)
-        return found[: wanted.limit]
+        return listed[: wanted.limit]
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
         """Compute the statistics by scanning the heads of the partition's streams."""

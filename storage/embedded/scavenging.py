@@ -192,13 +192,13 @@ class LogScavenging:
         """Apply the retention policies, and return how many events they deleted."""
         if self._planner is None or self._planner.policies != run.policies:
             self._planner = RetentionPlanner(storage, run.policies)
-        bounds = {one: await self._host.durable_end(one) for one in range(storage.partition_count)}
+        bounds = {each: await self._host.durable_end(each) for each in range(storage.partition_count)}
         steps = self._planner.round(run.now_us, bounds, exact=run.is_thorough)
         due: list[tuple[Deletion, int]] = []
         count = 0
         while True:
             step = await self._advance(steps, run)
-            due += [(command, one.events) for one in step if one and (command := one.command)]
+            due += [(command, each.events) for each in step if each and (command := each.command)]
             if due and (len(due) == _TRUNCATIONS_AT_ONCE or not step):
                 if policies_at(storage)[0] != run.policies:  # the plan is obsolete
                     return count

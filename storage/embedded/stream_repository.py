@@ -257,12 +257,12 @@ class EventStreamRepository(ABC):
         as committed."""
         pending = stream.pending
         try:
-            found = await self.read_stream(
+            stored = await self.read_stream(
                 stream.entity_id, from_version=stream.watermark + 1, limit=len(pending)
             )
         except NotFound:
             return False
-        pairs = zip(found, pending, strict=False)
+        pairs = zip(stored, pending, strict=False)
         own = [event for event, _ in takewhile(lambda pair: pair[0].id == pair[1].id, pairs)]
         if own:
             stream.saved(own[0].version, own[-1].version, own)
@@ -641,8 +641,8 @@ class EventStreamRepository(ABC):
     async def _find_mark(self, partition: int, name: str, token: str) -> Mark | None:
         check_name(name, "a mark")
         self._check_token(token, checked_partition(partition, self.partition_count))
-        found = await self._mark(partition, name)
-        return None if found is None else Mark(name, found.position, found.generation)
+        mark = await self._mark(partition, name)
+        return None if mark is None else Mark(name, mark.position, mark.generation)
 
     @abstractmethod
     async def _mark(self, partition: int, name: str) -> MarkAt | None: ...
@@ -699,8 +699,8 @@ class EventStreamRepository(ABC):
     async def _newest(self, source: EventSource) -> int:
         """The source's newest durable number, even if that event is deleted; 0 if it never had one. Raises
         `StreamDeleted` for a stream with a tombstone."""
-        found = await self._read_source(source, None, 1, True)
-        return source.number_of(found[0]) if found else 0
+        newest = await self._read_source(source, None, 1, True)
+        return source.number_of(newest[0]) if newest else 0
 
     def _lineage(self, source: EventSource) -> Lineage:
         """The forks of a source, by its own numbers."""
@@ -825,7 +825,7 @@ class EventStreamRepository(ABC):
     async def count_streams(self) -> int:
         """How many streams there are."""
         stats = [await self.partition_stats(partition) for partition in range(self.partition_count)]
-        return sum(one.stream_count for one in stats)
+        return sum(partition_stats.stream_count for partition_stats in stats)
 
     async def partition_stats(
         self, partition: int, *, consistency: Consistency = "linearizable", timeout_s: float | None = None

@@ -82,14 +82,14 @@ def parse_token(token: str, partition: int) -> int:
     """
     if not token:
         return 0
-    found = _TOKEN.fullmatch(token)
-    if found is None or int(found[2]) > _INDEX_MAX:
+    match = _TOKEN.fullmatch(token)
+    if match is None or int(match[2]) > _INDEX_MAX:
         raise InvalidRequest(f"token {token[:_SHOWN_CHARS]!r} is not one that an append returned")
-    if int(found[1]) != partition:
+    if int(match[1]) != partition:
         raise InvalidRequest(
-            f"token {token!r} belongs to partition {found[1]}, but this read is for partition {partition}"
+            f"token {token!r} belongs to partition {match[1]}, but this read is for partition {partition}"
         )
-    return int(found[2])
+    return int(match[2])
 
 
 class StreamInfo(NamedTuple):
@@ -114,8 +114,8 @@ class StreamInfo(NamedTuple):
     @property
     def first_version(self) -> int:
         """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
-        found: int = getattr(self, "_first_version", 1)
-        return found
+        version: int = getattr(self, "_first_version", 1)
+        return version
 
     def beginning_at(self, first_version: int) -> StreamInfo:
         """The same metadata with this `first_version`."""

@@ -667,7 +667,7 @@ def result_of_retry(
     if not parts[0].stream.startswith(DELETIONS) and (repeated := _repeated(parts, stored, content)):
         conflict.details.update(stored=repeated, index=stored.index)
         if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
-            ends = [one.last_version for one in stored.parts if one.stream == parts[0].stream]
+            ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
             conflict.details["last_version"] = max(ends)
     return conflict
 

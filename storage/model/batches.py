@@ -71,7 +71,7 @@ class EventBatch(Sequence[NewEvent]):
         values = _bytes_column("data", _column("data", data), _data)
         count = len(values)
         encodings = _encodings(encoding, count)
-        texts = [one == JSON for one in encodings] if BINARY in encodings else None
+        texts = [encoding == JSON for encoding in encodings] if BINARY in encodings else None
         if not all_json(values if texts is None else tuple(compress(values, texts))):
             for row in compress(range(count), texts or repeat(True)):
                 check_json(values[row], f"data[{row}]")
@@ -268,9 +268,9 @@ def _ids(first: object, given: object, count: int) -> tuple[bytes, ...]:
         ids = _converted("ids", ids, _id)
     if len(set(ids)) != count:
         rows: dict[bytes, int] = {}
-        for row, one in enumerate(ids):
-            if rows.setdefault(one, row) != row:
-                raise InvalidRequest(f"ids[{row}] repeats ids[{rows[one]}]: each event needs its own id")
+        for row, id_ in enumerate(ids):
+            if rows.setdefault(id_, row) != row:
+                raise InvalidRequest(f"ids[{row}] repeats ids[{rows[id_]}]: each event needs its own id")
     return ids
 
 
@@ -296,9 +296,9 @@ def _column(name: str, given: Any, count: int | None = None) -> tuple[Any, ...]:
             given = islice(given, count + 1)
     column = tuple(given)
     if count is not None and len(column) != count:
-        found = f"more than {count}" if isinstance(given, islice) and len(column) > count else len(column)
+        actual = f"more than {count}" if isinstance(given, islice) and len(column) > count else len(column)
         raise InvalidRequest(
-            f"data has {pluralize(count, 'row')}, but {name} has {found}: columns must be equally long"
+            f"data has {pluralize(count, 'row')}, but {name} has {actual}: columns must be equally long"
         )
     return column
 
@@ -327,8 +327,8 @@ def _types(given: object, count: int) -> tuple[str, ...]:
     types = _column("types", given, count)
     if set(map(type, types)) == {str}:
         try:
-            for one in set(types):
-                check_event_type(one)
+            for type_ in set(types):
+                check_event_type(type_)
             return types
         except InvalidRequest:
             pass

@@ -365,6 +365,6 @@ def array_length(packed: bytes | memoryview) -> int:
     return 0
 
 
-def same_content(one: Sequence[Chunk], other: Sequence[Chunk]) -> bool:
+def same_content(chunks: Sequence[Chunk], other: Sequence[Chunk]) -> bool:
     """Whether two sequences of chunks hold the same events, however they were split and compressed."""
-    return tuple(one) == tuple(other) or unpack_chunks(one) == unpack_chunks(other)
+    return tuple(chunks) == tuple(other) or unpack_chunks(chunks) == unpack_chunks(other)

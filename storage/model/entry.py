@@ -468,12 +468,12 @@ def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
 def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:
     """Describe what is wrong with these heads and their chunks, or return "". The heads must account for
     every byte, every event and every chunk's checksum."""
-    at, found, crc32 = end, 0, zlib.crc32
+    at, events_seen, crc32 = end, 0, zlib.crc32
     for append in appends:
         parts, marks = append.parts, append.marks
         for part in parts:
             stream, events, first_tag_number = part.stream, part.count, part.first_tag_number
-            part_end = found + events
+            part_end = events_seen + events
             for head in part.chunks:
                 raw_size, stored_size = head.raw_size, head.stored_size
                 after = at + stored_size
@@ -483,13 +483,13 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                     raw_size != stored_size and head.codec == PLAIN
                 ):
                     return f"a chunk of {stream!r} has an invalid size"
-                found += head.count
+                events_seen += head.count
                 at = after
-            if found != part_end:
+            if events_seen != part_end:
                 if part.chunks or record[_FORMAT_AT] == FORMAT:
-                    held = pluralize(found - part_end + events, "event")
+                    held = pluralize(events_seen - part_end + events, "event")
                     return f"chunks of {stream!r} hold {held}, not {events}"
-                found = part_end
+                events_seen = part_end
             if (first_tag_number > 0) != ("{" in stream and tag_of(stream) != ""):
                 return f"events of {stream!r} are numbered from {first_tag_number}; a tag counts from 1"
             if not (stream.isascii() and stream.isprintable()) and (fault := _fault_of_name(stream)):
@@ -498,7 +498,7 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
             return fault
     if at != len(record):
         return f"its chunks end at byte {at}"
-    return "" if found == count else f"it holds {pluralize(found, 'event')}, not {count}"
+    return "" if events_seen == count else f"it holds {pluralize(events_seen, 'event')}, not {count}"
 
 
 def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:

@@ -339,10 +339,10 @@ class Corrupt(StorageFault):
 
 
 def _family(cls: type[AllsourceError]) -> dict[str, type[AllsourceError]]:
-    found = {cls.code: cls}
+    classes = {cls.code: cls}
     for sub in cls.__subclasses__():
-        found.update(_family(sub))
-    return found
+        classes.update(_family(sub))
+    return classes
 
 
 _BY_CODE = _family(AllsourceError)

@@ -155,7 +155,7 @@ class Sums:
     def differ(self, other: Sums) -> list[int]:
         """The buckets in which the two digests differ."""
         pairs = zip(self._sums, other._sums, strict=True)
-        return [bucket for bucket, (one, another) in enumerate(pairs) if one != another]
+        return [bucket for bucket, (first, another) in enumerate(pairs) if first != another]
 
 
 def contradictions(
@@ -165,9 +165,9 @@ def contradictions(
 
     `expected` is the digest of the `right` rows. If the digests differ, both sides are scanned again.
     """
-    kind, found = expected.kind, Sums(expected.kind)
-    found.add(stored())
-    if buckets := found.differ(expected):
+    kind, stored_sums = expected.kind, Sums(expected.kind)
+    stored_sums.add(stored())
+    if buckets := stored_sums.differ(expected):
         yield from _compare(kind, frozenset(buckets[:BUCKETS_LISTED]), right(), stored())
     if len(buckets) > BUCKETS_LISTED:
         yield (
@@ -180,20 +180,20 @@ def _compare(
     kind: Index, buckets: frozenset[int], right: Iterable[Row], stored: Iterable[Row]
 ) -> Iterator[str]:
     width = len(kind.key)
-    found = {key: row[width:] for row in stored if hash(key := row[:width]) % BUCKETS in buckets}
+    stored_values = {key: row[width:] for row in stored if hash(key := row[:width]) % BUCKETS in buckets}
     seen = set()
     for row in right:
         if hash(key := row[:width]) % BUCKETS in buckets:
             seen.add(key)
-            if (value := found.get(key)) != row[width:]:
+            if (value := stored_values.get(key)) != row[width:]:
                 yield _contradiction(kind, key, value, row[width:])
-    for key, value in found.items():
+    for key, value in stored_values.items():
         if key not in seen:
             yield _contradiction(kind, key, value, None)
 
 
-def _contradiction(kind: Index, key: Row, found: Row | None, right: Row | None) -> str:
-    holds, says = (_describe(kind.value, value) if value else "nothing" for value in (found, right))
+def _contradiction(kind: Index, key: Row, stored: Row | None, right: Row | None) -> str:
+    holds, says = (_describe(kind.value, value) if value else "nothing" for value in (stored, right))
     return f"{_describe(kind.key, key)}: the index of {kind.name} holds {holds}, the log says {says}"
 
 

@@ -100,13 +100,13 @@ def _is_plain(value: Any) -> bool:
                 if type(key) is not str:
                     return False
             inside = inside.values()
-        for one in inside:
-            kind = type(one)
+        for item in inside:
+            kind = type(item)
             if kind in _SCALARS:
                 continue
             if kind is dict or kind is list or kind is tuple:
-                pending.append(one)
-            elif kind is not float or not isfinite(one):
+                pending.append(item)
+            elif kind is not float or not isfinite(item):
                 return False
     return True
 
@@ -123,9 +123,9 @@ def _check_keys(value: Any, what: str) -> None:
                         f"{what} is not JSON: a key must be a string, not {describe_value(key)}"
                     )
             inside = inside.values()
-        for one in inside:
-            if isinstance(one, _CONTAINERS):
-                pending.append(one)
+        for item in inside:
+            if isinstance(item, _CONTAINERS):
+                pending.append(item)
 
 
 def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
@@ -230,11 +230,11 @@ def _pointer(text: str, error: json.JSONDecodeError, first_line: int) -> str:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) != len(pairs):
+    members = dict(pairs)
+    if len(members) != len(pairs):
         [(twice, _)] = Counter(key for key, _ in pairs).most_common(1)
         raise ValueError(f"the key {describe_value(twice)} appears twice in one object")
-    return found
+    return members
 
 
 def _refuse_constant(name: str) -> NoReturn:

@@ -41,7 +41,9 @@ class ConfigurationAt(NamedTuple):
 
 def forks_in(configurations: Sequence[ConfigurationAt]) -> Lineage:
     """The lineage of a log with these CONFIG entries, by log index."""
-    return tuple([found.fork for _, found in configurations if found.fork is not None])
+    return tuple(
+        [configuration.fork for _, configuration in configurations if configuration.fork is not None]
+    )
 
 
 @dataclass(slots=True)

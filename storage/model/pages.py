@@ -253,7 +253,7 @@ _decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
 
 
 def _events(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event]:
-    found: list[Event] = []
+    collected: list[Event] = []
     for piece in slices:
         stream, version, position, number, time_us, _, take, (count, _, codec, packed) = piece
         if count == take == 1 and codec == PLAIN:  # the common case: an append of one small event
@@ -275,11 +275,11 @@ def _events(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list
                     encoding,
                     number,
                 )
-                found.append(new_tuple(Event, row))
+                collected.append(new_tuple(Event, row))
                 continue
         events = piece.events(partition)
-        found += events if forward else reversed(events)
-    return found
+        collected += events if forward else reversed(events)
+    return collected
 
 
 Page = StreamPage | PartitionPage | TagPage

@@ -130,15 +130,17 @@ class LaterDeletions:
 
     def missing(self) -> list[Missing]:
         """What the restored streams lack, ordered by stream."""
-        found = map(self._missing_in, sorted(self._streams))
-        return [one for one in found if one.deleted or one.erased]
+        candidates = map(self._missing_in, sorted(self._streams))
+        return [missing for missing in candidates if missing.deleted or missing.erased]
 
     def _missing_in(self, name: str) -> Missing:
         stream, later, version = self._streams[name], self.states[name], self._last_version(name)
         state = stream.state
         first = version + 1 if version > stream.version else max(state.first_version, stream.first_stored)
         if self._undelete:
-            erased = _ranges([one for one in stream.blank if one >= first and not state.blanks(one, one)])
+            erased = _ranges(
+                [blank for blank in stream.blank if blank >= first and not state.blanks(blank, blank)]
+            )
             if erased and erased[0][0] == first < later.first_version:  # a truncation ended inside a chunk
                 first = min(erased[0][1] + 1, later.first_version)
         else:

@@ -120,18 +120,18 @@ def policies_of(given: object) -> Policies:
     """Validate a list of policies or of their JSON objects. Raises `InvalidRequest`."""
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
         raise InvalidRequest(f"policies must be a list of policies, not {describe_value(given)}")
-    found: dict[str, RetentionPolicy] = {}
-    for number, one in enumerate(given):
+    by_prefix: dict[str, RetentionPolicy] = {}
+    for number, argument in enumerate(given):
         if number == POLICIES_MAX:
             raise InvalidRequest(f"there can be at most {POLICIES_MAX} retention policies")
         try:
-            policy = one if isinstance(one, RetentionPolicy) else _policy_of(one)
+            policy = argument if isinstance(argument, RetentionPolicy) else _policy_of(argument)
         except InvalidRequest as error:
             raise InvalidRequest(f"policies[{number}]: {error.message}") from None
-        if policy.prefix in found:
+        if policy.prefix in by_prefix:
             raise InvalidRequest(f"two policies have the prefix {policy.prefix!r}; combine them")
-        found[policy.prefix] = policy
-    return tuple(found.values())
+        by_prefix[policy.prefix] = policy
+    return tuple(by_prefix.values())
 
 
 def _policy_of(given: object) -> RetentionPolicy:
@@ -153,12 +153,12 @@ def encode_policies(policies: Policies) -> bytes:
 def decode_policies(document: bytes) -> Policies:
     """Parse the JSON form strictly. Raises `InvalidRequest`."""
     try:
-        found = msgspec.json.decode(document)
+        decoded = msgspec.json.decode(document)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"the policies are not valid JSON: {error}") from None
-    if not isinstance(found, dict) or list(found) != ["policies"]:
+    if not isinstance(decoded, dict) or list(decoded) != ["policies"]:
         raise InvalidRequest('expected an object with one field, such as {"policies": []}')
-    return policies_of(found["policies"])
+    return policies_of(decoded["policies"])
 
 
 def policy_for(policies: Policies, stream: str) -> RetentionPolicy | None:

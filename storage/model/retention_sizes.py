@@ -182,6 +182,6 @@ class PrefixSize:
                 elif versions[-1] >= state.first_version:
                     # Not a share of the chunk, which shrinks when the other events are scavenged.
                     events = unpack_chunk(entry.chunks(located)[number])
-                    for one, event in zip(versions, events, strict=True):
-                        if not state.blanks(one, one):
-                            yield offset + one, 1, len(pack(event))
+                    for each, event in zip(versions, events, strict=True):
+                        if not state.blanks(each, each):
+                            yield offset + each, 1, len(pack(event))

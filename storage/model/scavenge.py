@@ -187,7 +187,7 @@ class Scavenge:
         for version, last in ranges:
             while version <= last:
                 slices = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
-                indexes.update(one.index for one in slices if one.first_version <= last)
+                indexes.update(piece.index for piece in slices if piece.first_version <= last)
                 version = slices[-1].first_version + slices[-1].count if slices else last + 1
                 yield
 
@@ -300,7 +300,7 @@ class Scavenge:
         # All or none, so that a retry gets the whole result.
         if all(self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts):
             return NewAppend(Append(tuple(filler(part.count) for part in parts), marks), ())
-        cleared = [_cleared(entry, one, self._state_of(one.part, self._current)) for one in located]
+        cleared = [_cleared(entry, each, self._state_of(each.part, self._current)) for each in located]
         data = tuple(packed for _, every in cleared for packed in every)
         return NewAppend(Append(tuple(part for part, _ in cleared), marks), data)
 

@@ -156,12 +156,12 @@ def types_of(name: str, types: Types, most: int | None = TYPES_MAX) -> tuple[str
         return ()
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
         raise InvalidRequest(f"{name} must be a list of event types, not {describe_value(types)}")
-    found = tuple(dict.fromkeys(types))
-    for one in found:
-        check_event_type(one)
-    if most is not None and len(found) > most:
-        raise TooLarge(f"{name} names at most {most} event types", limit=most, actual=len(found))
-    return found
+    unique = tuple(dict.fromkeys(types))
+    for type_ in unique:
+        check_event_type(type_)
+    if most is not None and len(unique) > most:
+        raise TooLarge(f"{name} names at most {most} event types", limit=most, actual=len(unique))
+    return unique
 
 
 class Span(NamedTuple):
@@ -316,8 +316,8 @@ def _fields(text: str) -> tuple[object, object, object, list[int], list[int]]:
     if (
         version not in (_NO_HISTORY, _HISTORY_PER_SOURCE, _FOUNDING_HISTORY)
         or len(histories) != len(numbers)
-        or not all(type(one) is int and 1 <= one <= NUMBER_MAX for one in numbers)
-        or not all(type(one) is int and 0 <= one <= HISTORY_MAX for one in histories)
+        or not all(type(value) is int and 1 <= value <= NUMBER_MAX for value in numbers)
+        or not all(type(value) is int and 0 <= value <= HISTORY_MAX for value in histories)
     ):
         raise _no_cursor(text)
     return version, kind, scope, numbers, histories

@@ -172,14 +172,14 @@ class _Replay:
 def _fault_of_chunks(entry: Entry, located: LocatedPart) -> str:
     part = located.part
     try:
-        found = check_chunks(entry.chunks(located), events_max=part.count, event_bytes_max=1 << 62)
+        checked = check_chunks(entry.chunks(located), events_max=part.count, event_bytes_max=1 << 62)
     except (InvalidRequest, Corrupt) as error:
         return error.message
-    if found == (part.count, part.first_id, part.types):
+    if checked == (part.count, part.first_id, part.types):
         return ""
     return (
         f"it claims {pluralize(part.count, 'event')} {part.types} from {part.first_id.hex()}, its "
-        f"chunks hold {found.count} {found.types} from {found.first_id.hex()}"
+        f"chunks hold {checked.count} {checked.types} from {checked.first_id.hex()}"
     )
 
 
@@ -199,11 +199,11 @@ def _check_state(replay: PartitionState, state: PartitionState) -> Iterator[str]
 
 def _check_heads(replay: _Replay, indexed: Indexed) -> Iterator[str]:
     expected, after = replay.heads, ""
-    while found := indexed.streams(replay.partition, after=after, limit=_STREAMS):
-        for stream, head in found:
+    while heads := indexed.streams(replay.partition, after=after, limit=_STREAMS):
+        for stream, head in heads:
             if (right := expected.pop(stream, None)) != head:
                 yield f"stream {stream!r}: its head is stored as {head}, the log says {right}"
-        after = found[-1][0]
+        after = heads[-1][0]
     for stream, right in expected.items():
         yield f"stream {stream!r}: its head is not stored, the log says {right}"
 

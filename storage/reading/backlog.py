@@ -81,7 +81,11 @@ class Backlog:
             return 0
         if self._deletions is not None:
             skip = max(skip, self._deletions.state_of(stream).first_version - part.first_version)
-        types = {one for one in part.types if wanted.matches_type(one) and not is_bookkeeping(stream, one)}
+        types = {
+            type_
+            for type_ in part.types
+            if wanted.matches_type(type_) and not is_bookkeeping(stream, type_)
+        }
         if not types or len(types) == len(part.types):
             return max(0, part.count - skip) if types else 0
         chunks = entry.chunks(located)

@@ -161,17 +161,17 @@ class GroupState(_GroupFields):
     @property
     def members(self) -> tuple[str, ...]:
         """The members that hold partitions."""
-        return tuple(sorted({one.member for one in self.partitions} - {""}))
+        return tuple(sorted({partition.member for partition in self.partitions} - {""}))
 
     @property
     def lag(self) -> int:
         """The total lag of all partitions."""
-        return sum(one.lag for one in self.partitions)
+        return sum(partition.lag for partition in self.partitions)
 
     @property
     def lag_is_exact(self) -> bool:
         """False if the lag of any partition is an estimate."""
-        return all(one.lag_is_exact for one in self.partitions)
+        return all(partition.lag_is_exact for partition in self.partitions)
 
 
 class GroupControl:
@@ -201,7 +201,7 @@ class GroupControl:
         share = await self._beat(self.name)
         holders, stored = dict(share.holders), (await read_definition(self._store, self.name)).filter
 
-        async def one(partition: int) -> GroupPartition:
+        async def state_of(partition: int) -> GroupPartition:
             position = (await self._store.read_mark(partition, mark_of_group(self.name))).position
             try:
                 counted = await self._count_lag(partition, position, stored or EVERYTHING)
@@ -212,9 +212,9 @@ class GroupControl:
             progress._counted = counted
             return progress
 
-        found = await asyncio.gather(*[one(partition) for partition in self._partitions])
+        states = await asyncio.gather(*[state_of(partition) for partition in self._partitions])
         failures = await current_failures(self._store, self.name, len(self._partitions))
-        state = GroupState(self.name, share.paused, tuple(found))
+        state = GroupState(self.name, share.paused, tuple(states))
         state.failures, state.filter = failures, stored
         return state
 
@@ -267,14 +267,14 @@ class GroupControl:
         """Set a partition's mark, retrying if a member moves it concurrently."""
         name, generation = mark_of_group(self.name), 0
         while True:
-            found = await self._store.read_mark(partition, name)
+            mark = await self._store.read_mark(partition, name)
             target, skipped = position, 0
             if only_forward:
-                if found.position >= position and not await self._has_parked(partition, position):
+                if mark.position >= position and not await self._has_parked(partition, position):
                     return
                 pending = await self._store.read_mark(partition, skip_mark(self.name))
-                target, skipped = max(position, found.position), max(position, pending.position)
-            generation = max(generation, found.generation) + ABOVE_CLAIMS
+                target, skipped = max(position, mark.position), max(position, pending.position)
+            generation = max(generation, mark.generation) + ABOVE_CLAIMS
             marks = [
                 Mark(name, target, generation),
                 Mark(attempts_mark(self.name), 0, generation),  # resets the count of crashes
@@ -291,8 +291,8 @@ class GroupControl:
 
     async def parked(self) -> list[ParkedEvent]:
         """Return the parked events that were not replayed, ordered by partition."""
-        found = await asyncio.gather(*[self._parked_in(partition) for partition in self._partitions])
-        return [event for events in found for event in events]
+        by_partition = await asyncio.gather(*[self._parked_in(partition) for partition in self._partitions])
+        return [event for events in by_partition for event in events]
 
     async def _parked_in(self, partition: int) -> list[ParkedEvent]:
         links: dict[int, Event] = {}

@@ -157,12 +157,12 @@ async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Eve
     """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
     first = 1
     with suppress(NotFound):
-        async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as found:
-            async for deleted in found:
+        async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as events:
+            async for deleted in events:
                 first = deleted.version
                 break
-        async with aclosing(store.stream(links, from_version=first)) as found:
-            async for link in found:
+        async with aclosing(store.stream(links, from_version=first)) as events:
+            async for link in events:
                 yield link
 
 
@@ -192,8 +192,8 @@ async def current_failures(store: GroupReader, group: str, partitions: int) -> t
     for event in page.events:
         if event.type == FAILED and (record := _record(event, _Failure)) and record.partition < partitions:
             newest.setdefault(record.partition, (record, event.timestamp))
-    found = await asyncio.gather(*[_if_current(store, group, *one) for one in newest.values()])
-    return tuple(failure for failure in found if failure is not None)
+    failures = await asyncio.gather(*[_if_current(store, group, *latest) for latest in newest.values()])
+    return tuple(failure for failure in failures if failure is not None)
 
 
 async def _if_current(

@@ -135,8 +135,8 @@ def _combined(results: Sequence[AppendResult]) -> AppendResult:
     ordered = sorted(results, key=lambda result: result.first_position)
     streams: dict[str, AppendedStream] = {}
     for result in ordered:
-        for one in result.streams:
-            streams[one.stream] = streams.get(one.stream, one)._replace(last_version=one.last_version)
+        for part in result.streams:
+            streams[part.stream] = streams.get(part.stream, part)._replace(last_version=part.last_version)
     return ordered[-1]._replace(
         first_position=ordered[0].first_position,
         streams=tuple(streams.values()),

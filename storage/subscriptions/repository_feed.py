@@ -90,14 +90,14 @@ class RepositoryFeed:
             raise Unavailable(f"this standby has {source} up to event {newest}, and not yet {first - 1}")
         if newest < first:  # the subscriber must learn if the source ends before `first`
             return Span(first, first, newest, [])
-        found = await self._sources.read(source, first, limit)
-        last = source.number_of(found[-1]) if found else 0
+        events = await self._sources.read(source, first, limit)
+        last = source.number_of(events[-1]) if events else 0
         newest = max(newest, last)
-        following = (newest if len(found) < limit else last) + 1
-        deleted = following - first - len(found)
+        following = (newest if len(events) < limit else last) + 1
+        deleted = following - first - len(events)
         if not selection.matches_all:
-            found = [event for event in found if selection.matches(event)]
-        return Span(first, following, newest, found, deleted)
+            events = [event for event in events if selection.matches(event)]
+        return Span(first, following, newest, events, deleted)
 
     async def newest(self, source: EventSource) -> int:
         return await self._sources.newest(source)
@@ -106,5 +106,5 @@ class RepositoryFeed:
         return self._sources.lineage(source)
 
     async def time_at(self, source: EventSource, number: int) -> int:
-        found = await self._sources.read(source, number, 1)
-        return found[0].timestamp_us if found else NUMBER_MAX
+        events = await self._sources.read(source, number, 1)
+        return events[0].timestamp_us if events else NUMBER_MAX

@@ -129,8 +129,8 @@ class Batch(NamedTuple):
     @property
     def deleted(self) -> int:
         """How many events this batch passed over because they were deleted before they could be read."""
-        found: int = getattr(self, "_deleted", 0)
-        return found
+        count: int = getattr(self, "_deleted", 0)
+        return count
 
     def passing_over(self, deleted: int) -> Batch:
         """The same batch with this count of `deleted` events."""
@@ -222,8 +222,10 @@ class Subscription:
             self._unnamed = set() if names_history(self._after) else set(sources)
         else:
             if self._start != "beginning":  # first, so that a concurrent fork is detected
-                found = await asyncio.gather(*[self._feed.lineage(source) for source in sources])
-                self._lineages = {source: one for source, one in zip(sources, found, strict=True) if one}
+                lineages = await asyncio.gather(*[self._feed.lineage(source) for source in sources])
+                self._lineages = {
+                    source: lineage for source, lineage in zip(sources, lineages, strict=True) if lineage
+                }
             firsts = await asyncio.gather(
                 *[first_of(self._feed, source, self._start) for source in sources]
             )
@@ -273,8 +275,8 @@ class Subscription:
         return write_cursor(self._cursor, None if is_unnamed else self._lineages)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
-        while found := await self.next_unless_closed():
-            source, span = found
+        while fetched := await self.next_unless_closed():
+            source, span = fetched
             for event in span.events:
                 if self.is_closed:
                     return
@@ -284,8 +286,8 @@ class Subscription:
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
-        while found := await self.next_unless_closed():
-            source, span = found
+        while fetched := await self.next_unless_closed():
+            source, span = fetched
             self.passed(source, span.next)
             yield self.batch_of(span)
 
@@ -360,10 +362,10 @@ class Subscription:
         """The cursor without the events that were lost; None if the feed cannot say which those are."""
         cursor = dict(self._cursor)
         try:
-            found = await asyncio.gather(*[self._feed.lineage(source) for source in cursor])
+            current = await asyncio.gather(*[self._feed.lineage(source) for source in cursor])
         except Unavailable:
             return None
-        lineages = dict(zip(cursor, found, strict=True))
+        lineages = dict(zip(cursor, current, strict=True))
         for source, lineage in lineages.items():
             end = common_end(self._lineages.get(source, ()), cursor[source] - 1, lineage)
             if end is None:
@@ -405,7 +407,10 @@ class Subscription:
         if not self._selection.hides_records:
             return pieces
         count = self._partition_count
-        return [one._replace(events=without_records(one.events, source.partition, count)) for one in pieces]
+        return [
+            piece._replace(events=without_records(piece.events, source.partition, count))
+            for piece in pieces
+        ]
 
     async def _span(self, source: EventSource, first: int, *, waits: bool, trusted: bool) -> Span:
         """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""

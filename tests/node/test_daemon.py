@@ -408,10 +408,10 @@ def test_a_signal_stops_a_node_gracefully(tmp_path: Path, number: signal.Signals
         process.stderr.close()
 
 
-LOOKS_SELDOM = """
+POLLS_SELDOM = """
 from allsource.node.admission import watcher
 from allsource.cli import main
-watcher.LOOK_S = 3600.0
+watcher.POLL_S = 3600.0
 main()
 """
 
@@ -424,7 +424,7 @@ def test_sighup_reloads_the_users_immediately(tmp_path: Path) -> None:
     config.chmod(0o600)
     users.write_text("- name: orders\n")
     users.chmod(0o644)
-    command = [sys.executable, "-c", LOOKS_SELDOM, "node", str(config), "--id", "n1"]
+    command = [sys.executable, "-c", POLLS_SELDOM, "node", str(config), "--id", "n1"]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     try:
         assert process.stderr is not None

@@ -96,10 +96,10 @@ def nodes_chart(timeline: DrillTimeline, window: Window) -> Element:
         bars.append(_bars(colour(timeline, node), [(y + 7, [(0, COLUMNS)])], 5))
         bars.append(_bars("down", [(y + 6, window.columns(down))], 7))
         parts.append(_label(node if len(node) <= 7 else f"…{node[-6:]}", y + 13, tag("title", "", node)))
-        for one in own if len(timeline.injections) <= _MARKERS_MAX else ():
-            parts.append(_marker("fault", "M-9-4l8 8m0-8l-8 8", window.x(one.injected), y + 9.5))
-            if one.healed is not None:
-                parts.append(_marker("heal", "M2-5l9 5l-9 5z", window.x(one.healed), y + 9.5))
+        for marked in own if len(timeline.injections) <= _MARKERS_MAX else ():
+            parts.append(_marker("fault", "M-9-4l8 8m0-8l-8 8", window.x(marked.injected), y + 9.5))
+            if marked.healed is not None:
+                parts.append(_marker("heal", "M2-5l9 5l-9 5z", window.x(marked.healed), y + 9.5))
     height = len(timeline.nodes) * _NODE_ROW
     return _chart("When each node was down", height, _stretched(COLUMNS, height, bars), *parts)
 

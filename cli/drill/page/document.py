@@ -384,10 +384,10 @@ def _checks(report: Report) -> Element:
     )
 
 
-def _check(kind: str, verdict: str, text: str, found: str, details: Element | None = None) -> Element:
+def _check(kind: str, verdict: str, text: str, detail: str, details: Element | None = None) -> Element:
     badge = tag("span", f"badge {kind}", tag("span", "", _SYMBOLS[kind], aria_hidden="true"), verdict)
     what = tag("td", "", text[0].upper() + text[1:], details)
-    return tag("tr", "", tag("td", "", badge), what, tag("td", "", found))
+    return tag("tr", "", tag("td", "", badge), what, tag("td", "", detail))
 
 
 def _card(title: str, *children: Child) -> Element:

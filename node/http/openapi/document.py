@@ -183,14 +183,14 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
     if operation.description:
         entry["description"] = operation.description
     if operation.parameters:
-        entry["parameters"] = [_parameter(one, partitions) for one in operation.parameters]
+        entry["parameters"] = [_parameter(declared, partitions) for declared in operation.parameters]
     if operation.body is not None:
         content = _content(schemas.of(operation.body), operation.example)
         if operation.takes_cloud_events:
             content |= _cloud_events(names_stream="{stream}" not in operation.route)
         entry["requestBody"] = {"required": operation.requires_body, "content": content}
     answers = _error_responses(operation)
-    answers |= {str(status): _answer(one, schemas) for status, one in operation.responses.items()}
+    answers |= {str(status): _answer(declared, schemas) for status, declared in operation.responses.items()}
     entry["responses"] = dict(sorted(answers.items()))
     return entry
 

@@ -39,8 +39,8 @@ class Pages(LogReader):
             return self.read_mark(request, bound)
         if isinstance(request, ListStreams):
             limit = max(1, min(request.limit, STREAMS_MAX))
-            found, next_after, _ = self.streams(partition, request.prefix, request.after, limit, bound)
-            return StreamsPage.of(partition, found, next_after)
+            infos, next_after, _ = self.streams(partition, request.prefix, request.after, limit, bound)
+            return StreamsPage.of(partition, infos, next_after)
         if isinstance(request, ReadStats):
             return self._stats(request, bound)
         if isinstance(request, ReadLag):
@@ -50,10 +50,10 @@ class Pages(LogReader):
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:
         """A mark's position and generation, or zeros if it was never moved."""
         partition, name = request.partition, request.name
-        found = self._log.mark(partition, name, index_max=bound)
-        if found is None:
+        mark = self._log.mark(partition, name, index_max=bound)
+        if mark is None:
             return MarkState(partition, name, 0, 0, 0)
-        return MarkState(partition, name, found.position, found.generation, found.index)
+        return MarkState(partition, name, mark.position, mark.generation, mark.index)
 
     def _lag(self, request: ReadLag, bound: int) -> Lag:
         partition = request.partition
@@ -64,12 +64,12 @@ class Pages(LogReader):
         return Lag(partition, last, count.events, count.is_exact)
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
-        found, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)
-        versions = [info.current_version - info.first_version + 1 for info in found]
-        updates = [info.updated_us for info in found]
+        infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)
+        versions = [info.current_version - info.first_version + 1 for info in infos]
+        updates = [info.updated_us for info in infos]
         return StatsPage(
             request.partition,
-            len(found),
+            len(infos),
             sum(versions),
             max(versions, default=0),
             min(updates, default=0),

@@ -331,15 +331,15 @@ class Reads:
         if isinstance(request, GroupHeartbeat):
             return self.groups.beat(request, partition, bound, user)
         try:
-            found = self._pages.answer(request, partition, bound)
+            answer = self._pages.answer(request, partition, bound)
         except NotFound:
             if not isinstance(request, ReadStream) or not request.waits:
                 raise
             return StreamPage(request.stream, partition, 0, 0, 0, 0, True, ())
-        if isinstance(found, MarkState):  # its index also serves as a token
-            history = history_at(self._replica.lineage(partition), found.index)
-            return found._replace(index=stamped(found.index, history))
-        return found
+        if isinstance(answer, MarkState):  # its index also serves as a token
+            history = history_at(self._replica.lineage(partition), answer.index)
+            return answer._replace(index=stamped(answer.index, history))
+        return answer
 
 
 class _ReadQueue:

@@ -324,7 +324,7 @@ class Consumer(Generic[_H]):
             with batch_handler():
                 await handler(events, context)
 
-        async def one(events: list[Event], context: Context) -> None:
+        async def singly(events: list[Event], context: Context) -> None:
             await handler(events[0], context)
 
-        return batch if self._options.batch else one
+        return batch if self._options.batch else singly

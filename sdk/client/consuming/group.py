@@ -49,7 +49,9 @@ class ConsumerGroup(GroupControl):
                 "database twice. To rebuild, stop its consumers and delete their effects and the group's "
                 "rows in allsource_marks in one transaction. To move on, skip events or reset to the end"
             )
-        await asyncio.gather(*[self._reset(one, start, only_forward=has_table) for one in chosen])
+        await asyncio.gather(
+            *[self._reset(partition, start, only_forward=has_table) for partition in chosen]
+        )
         await self._notify_members()
 
     async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
@@ -59,7 +61,9 @@ class ConsumerGroup(GroupControl):
     async def has_table(self) -> bool:
         """Whether the group's members keep their position in a table."""
         name = table_mark(self.name)
-        marks = await asyncio.gather(*[self._store.read_mark(one, name) for one in self._partitions])
+        marks = await asyncio.gather(
+            *[self._store.read_mark(partition, name) for partition in self._partitions]
+        )
         return any(mark.position for mark in marks)
 
     async def delete(self) -> None:
@@ -71,8 +75,8 @@ class ConsumerGroup(GroupControl):
     async def _forget(self, partition: int) -> None:
         name, links, generation = mark_of_group(self.name), self._links(partition), 0
         while True:
-            found = await self._store.read_mark(partition, name)
-            generation = max(generation, found.generation) + ABOVE_CLAIMS
+            state = await self._store.read_mark(partition, name)
+            generation = max(generation, state.generation) + ABOVE_CLAIMS
             marks = [
                 Mark(name, 0, generation),
                 Mark(deleted_mark(self.name), generation, 0),

@@ -145,8 +145,8 @@ class Parking:
         """Park an event whose link a restore has lost. If it is deleted, its version and type are
         unknown."""
         page = await persist(partial(self._read, stream, position), self._given_up)
-        found = [(event.version, event.type) for event in page.events if event.position == position]
-        version, kind = found[0] if found else (0, "")
+        remaining = [(event.version, event.type) for event in page.events if event.position == position]
+        version, kind = remaining[0] if remaining else (0, "")
         await self._park(
             stream, position, version, kind, "parked before a restore, which lost the error", 0
         )
@@ -189,7 +189,9 @@ class Parking:
     async def drop_deleted(self, until: int) -> None:
         """Drop the deleted events up to a position."""
         for stream in list(self.by_stream):
-            await self._drop(stream, [one for one in (await self._split(stream))[0] if one <= until])
+            await self._drop(
+                stream, [parked for parked in (await self._split(stream))[0] if parked <= until]
+            )
 
     async def _split(self, stream: str) -> tuple[list[int], Event | None]:
         """The positions of a stream's first parked events that are deleted, and the event after them."""
@@ -203,9 +205,9 @@ class Parking:
             if not page.deleted:
                 _log.warning("%s: no event %d in partition %d", self.links, position, self._partition)
                 break
-            waiting = [one for one in self.by_stream.get(stream, ()) if one >= position]
+            waiting = [parked for parked in self.by_stream.get(stream, ()) if parked >= position]
             deleted += takewhile(following.__gt__, waiting)
-            position = next((one for one in waiting if one >= following), 0)
+            position = next((parked for parked in waiting if parked >= following), 0)
         return deleted, None
 
     async def _drop(self, stream: str, positions: list[int]) -> None:

@@ -453,8 +453,8 @@ class PartitionWorker:
 
     async def _check_claim(self) -> None:
         name = mark_of_group(self._options.group)
-        found = await persist(lambda: self._store.read_mark(self._source.partition, name))
-        if found.generation != self._claim.generation:
+        state = await persist(lambda: self._store.read_mark(self._source.partition, name))
+        if state.generation != self._claim.generation:
             raise PartitionLost(f"the group's position in {self._source} was changed")
 
     async def _record_attempt(self, crashes: int | None) -> None:
@@ -505,7 +505,7 @@ def _subject_of(event: Event) -> str:
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """The error that ended the work. A lost partition takes precedence over the errors that it caused."""
-    found: list[BaseException] = []
+    errors: list[BaseException] = []
     for error in group.exceptions:
-        found.append(_first_of(error) if isinstance(error, BaseExceptionGroup) else error)
-    return next((error for error in found if isinstance(error, PartitionLost)), found[0])
+        errors.append(_first_of(error) if isinstance(error, BaseExceptionGroup) else error)
+    return next((error for error in errors if isinstance(error, PartitionLost)), errors[0])

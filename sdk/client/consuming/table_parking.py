@@ -55,7 +55,9 @@ class TableParking:
         for name, state in rows.items():
             number, _, stream = name.removeprefix(f"{self._copy}/").partition("/")
             states[int(number), stream] = state
-        listed = {(one, stream) for stream, waiting in self._parking.by_stream.items() for one in waiting}
+        listed = {
+            (parked, stream) for stream, waiting in self._parking.by_stream.items() for parked in waiting
+        }
         replayed = await self._table.fence(self._row, self._partition, self._generation)
         for position, stream in sorted(listed.union(states)):
             is_listed = (position, stream) in listed

@@ -244,8 +244,8 @@ class SqliteTable:
 
     async def lineage(self, group: str, partition: int) -> str | None:
         """See `LineageTable`."""
-        found: str | None = self._row(group, partition).get("lineage")
-        return found
+        stored: str | None = self._row(group, partition).get("lineage")
+        return stored
 
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
@@ -256,8 +256,8 @@ class SqliteTable:
 
     async def rows(self, prefix: str, partition: int) -> dict[str, int]:
         """See `RowsTable`."""
-        found = self._connection.execute(_ROWS.format(*"???"), (partition, len(prefix), prefix))
-        return {row[0]: row[1] for row in found}
+        cursor = self._connection.execute(_ROWS.format(*"???"), (partition, len(prefix), prefix))
+        return {row[0]: row[1] for row in cursor}
 
     async def put_row(self, group: str, partition: int, generation: int, name: str, position: int) -> None:
         """See `RowsTable`."""
@@ -269,9 +269,9 @@ class SqliteTable:
                 raise _claimed_since(group, partition)
 
     def _row(self, group: str, partition: int) -> dict[str, Any]:
-        found = self._connection.execute(_ROW.format("?", "?"), (group, partition))
-        rows = found.fetchall()
-        return {name: rows[0][at] if rows else None for at, (name, *_) in enumerate(found.description)}
+        values = self._connection.execute(_ROW.format("?", "?"), (group, partition))
+        rows = values.fetchall()
+        return {name: rows[0][at] if rows else None for at, (name, *_) in enumerate(values.description)}
 
     def advance(self, context: Context) -> None:
         """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
@@ -323,8 +323,8 @@ class PostgresTable:
 
     async def lineage(self, group: str, partition: int) -> str | None:
         """See `LineageTable`."""
-        found: str | None = (await self._row(group, partition)).get("lineage")
-        return found
+        stored: str | None = (await self._row(group, partition)).get("lineage")
+        return stored
 
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
@@ -348,8 +348,8 @@ class PostgresTable:
     async def _row(self, group: str, partition: int) -> dict[str, Any]:
         # As one JSON value: a prepared `SELECT *` would break when the column is added.
         query = f"SELECT to_json(known)::text FROM ({_ROW.format('$1', '$2')}) AS known"
-        found: dict[str, Any] = json.loads(await self._run("fetchval", query, group, partition) or "{}")
-        return found
+        row: dict[str, Any] = json.loads(await self._run("fetchval", query, group, partition) or "{}")
+        return row
 
     async def _run(self, method: str, query: str, *arguments: Any) -> Any:
         """Call a method of one of the pool's connections. Raises `TimeoutError` if the server is silent."""
