@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
 import ssl
+import sys
 import textwrap
 from pathlib import Path
 
@@ -115,6 +118,17 @@ def files(tmp_path):
     return CertificateFiles(*load_settings(config, {}).tls.files("n1"))
 
 
+@pytest.fixture(params=["in memory", "in a file"] if sys.platform == "linux" else ["in a file"])
+def _converted_copy(request, monkeypatch):
+    """Some builds of Python have `memfd_create`, and others do not. Each tests the code for both."""
+    if request.param == "in a file":
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    elif not hasattr(os, "memfd_create"):
+        create = ctypes.CDLL(None).memfd_create
+        monkeypatch.setattr(os, "memfd_create", lambda name: create(name.encode(), 0), raising=False)
+
+
+@pytest.mark.usefixtures("_converted_copy")
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_certificates_from_another_editor(files, encoding):
     trusted = read_contexts(files).peers
