@@ -40,7 +40,15 @@ from allsource.config.schema import Settings
     help="Serve even though a node of this obsolete cluster has claimed this node's name. The error"
     " message gives the id. Needed only once.",
 )
-def node(file: Path, node_id: str | None, join: tuple[str, ...], obsolete: str) -> int:
+@click.option(
+    "--wait-for-disk-check",
+    "waits",
+    is_flag=True,
+    envvar="ALLSOURCE_WAIT_FOR_DISK_CHECK",
+    help="After a failed fsync, wait at the next start until the marker file is removed, instead of exiting"
+    " with status 74. For a supervisor that always restarts. Default: $ALLSOURCE_WAIT_FOR_DISK_CHECK.",
+)
+def node(file: Path, node_id: str | None, join: tuple[str, ...], obsolete: str, *, waits: bool) -> int:
     """Run one node of FILE in the foreground.
 
     SIGTERM or Ctrl-C shuts the node down gracefully. A node that is not yet a member asks to join the
@@ -61,7 +69,9 @@ def node(file: Path, node_id: str | None, join: tuple[str, ...], obsolete: str) 
 
     # `launch` starts many nodes from one file and prints the exposures once itself.
     warnings = [*settings.warnings, *(() if is_child else exposures(file))]
-    return run_node(settings, node_id, warnings=warnings, join=join, obsolete=obsolete)
+    return run_node(
+        settings, node_id, warnings=warnings, join=join, obsolete=obsolete, waits_for_disk_check=waits
+    )
 
 
 def _id_of_this_machine(settings: Settings, file: Path) -> str:

@@ -12,7 +12,8 @@ Exit statuses of `run_node`::
     73   the data directory cannot be used as it is (EX_CANTCREAT): found at startup, or a peer shows
          that it is stale or belongs to a second cluster, or the founders disagree, or the disk is full;
          the message says what to do
-    74   a sync failed and the process exited at once (EX_IOERR; rule 16)
+    74   a sync failed and the process exited at once (EX_IOERR; rule 16), or an earlier run left the
+         marker of that (`sync_marker`)
     75   the database found corruption while running, and must be reopened (EX_TEMPFAIL)
     77   the cluster has removed the node, now or earlier (EX_NOPERM)
 
@@ -56,11 +57,14 @@ from allsource.node.reconcile.local_replicas import DamagedPartitions
 from allsource.node.replica.exit import (
     EXIT_LEFT,
     EXIT_STORAGE,
+    EXIT_SYNC_FAILED,
     EXIT_UNAVAILABLE,
     end_for_failed_sync,
     is_temporary,
+    recording_failed_syncs,
 )
 from allsource.node.replica.scrub import Suspect
+from allsource.node.sync_marker import SyncMarker
 from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
@@ -99,11 +103,13 @@ def run_node(
     warnings: Sequence[str] = (),
     join: Sequence[str] = (),
     obsolete: str = "",
+    waits_for_disk_check: bool = False,
 ) -> int:
     """Run one node until it is signalled or removed from the cluster, and return the exit status.
 
     `warnings` are logged first. `join`: HTTP addresses of the cluster to join. `obsolete`: the founding id
-    of a cluster whose claim on this node's name is to be ignored.
+    of a cluster whose claim on this node's name is to be ignored. `waits_for_disk_check`: wait instead of
+    exiting while the marker of a failed sync exists.
     """
     with node_log(settings.log, node_id) as log:
         try:
@@ -114,7 +120,13 @@ def run_node(
         _raise_descriptors()
         for sentence in warnings:
             log.warning(sentence)
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        marker = SyncMarker(settings, node_id, log, waits=waits_for_disk_check)
+        if waits_for_disk_check:
+            with _exit_at_signal():
+                marker.wait_until_removed()
+        elif refusal := marker.refusal():
+            return _refuse(node_id, refusal, EXIT_SYNC_FAILED)
+        with recording_failed_syncs(marker.record), asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(_run(settings, node_id, log, join, obsolete))
 
 

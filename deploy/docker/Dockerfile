@@ -27,6 +27,8 @@ COPY deploy/docker/allsource.yaml /etc/allsource/allsource.yaml
 
 ENV PATH=/opt/allsource/bin:/usr/local/bin:/usr/bin:/bin
 ENV ALLSOURCE_CONFIG=/etc/allsource/allsource.yaml
+# A container is restarted whatever its exit status, and an operator can enter it only while it runs.
+ENV ALLSOURCE_WAIT_FOR_DISK_CHECK=true
 # Numeric, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
 WORKDIR /var/lib/allsource

@@ -37,6 +37,9 @@ EXIT_LEFT = 77
 NOT_AGAIN = (EXIT_SYNC_FAILED, EXIT_LEFT)
 """Statuses after which a supervisor must not restart the node, because an operator has to act first."""
 
+_sync_failure_recorders: list[Callable[[BaseException], None]] = []
+"""They belong to the process, like its exit."""
+
 
 def end_process(status: int, report: Callable[[], object]) -> None:
     """Call `report`, and exit with `status` even if it raises. Does not return, except in tests."""
@@ -59,14 +62,27 @@ def is_temporary(error: BaseException) -> bool:
 def end_for_failed_sync(log: FilteringBoundLogger, error: BaseException) -> None:
     """Exit after a failed sync, which is never retried (rule 16)."""
     if not _exit_if_resource_failed(log, error):
+        for record in _sync_failure_recorders:
+            with suppress(Exception):
+                record(error)
         end_process(
             EXIT_SYNC_FAILED,
             lambda: log.critical(
                 "the disk failed to sync; exiting, because recent writes may not be stored. Check the "
-                "disk, then start the node again",
+                "disk before you start the node again",
                 error=repr(error),
             ),
         )
+
+
+@contextmanager
+def recording_failed_syncs(record: Callable[[BaseException], None]) -> Iterator[None]:
+    """Call `record` before the exit, if a sync fails during the block."""
+    _sync_failure_recorders.append(record)
+    try:
+        yield
+    finally:
+        _sync_failure_recorders.remove(record)
 
 
 @contextmanager
