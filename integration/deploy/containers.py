@@ -8,6 +8,7 @@ Names resolve through one hosts file, which the test changes while the container
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import shlex
@@ -15,10 +16,12 @@ import signal
 import subprocess
 import sys
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from integration.deploy.tools import DEPLOY, ROOT, attempt, run, tool, unavailable, wait_for
+from integration.deploy.tools import DEPLOY, ROOT, attempt, run, tied, tool, unavailable, wait_for
 
 
 class Image:
@@ -52,6 +55,8 @@ class Spec:
     command: list[str] = field(default_factory=lambda: IMAGE.entrypoint + IMAGE.command)
     uid: int = IMAGE.uid
     gid: int = IMAGE.gid
+    volume_name: str = ""
+    """By default, the host name."""
 
 
 class Network:
@@ -66,8 +71,9 @@ class Network:
         self._name = f"allsource-{uuid.uuid4().hex[:8]}"
         self._namespaces: list[str] = []
         self._names: dict[str, str] = {}
-        self.publish({})
+        self.hosts.touch()
         self.hosts.chmod(0o644)
+        self._write_hosts()
 
     def open(self) -> None:
         self._add(self._name)
@@ -82,13 +88,22 @@ class Network:
             run(tool("ip"), "netns", "delete", namespace)
 
     def publish(self, addresses: dict[str, str]) -> None:
-        """Add or change names. The file is rewritten in place, because the containers have it mounted."""
-        self._names |= addresses
+        """Add or change names."""
+        self.publish_only(self._names | addresses)
+
+    def publish_only(self, addresses: dict[str, str]) -> None:
+        if addresses != self._names:
+            self._names = addresses
+            self._write_hosts()
+
+    def _write_hosts(self) -> None:
+        """The file is rewritten in place, because the containers have it mounted, and is never empty."""
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in self._names.items())]
-        self.hosts.write_text("\n".join(lines) + "\n")
+        with self.hosts.open("r+") as file:
+            file.write(("\n".join(lines) + "\n").ljust(self.hosts.stat().st_size, "\n"))
 
     def start(self, spec: Spec) -> Container:
-        """Start a container under a new address, with the volume that its host name had before."""
+        """Start a container under a new address, with what its volume held before."""
         number = len(self.containers) + 1
         namespace, address = f"{self._name}-{number}", f"10.89.0.{number}"
         self._add(namespace)
@@ -104,6 +119,16 @@ class Network:
     def disconnect(self, container: Container) -> None:
         """Drop all packets to the container's address, as when its pod is gone."""
         self._ip(self._name, f"link delete v{self.containers.index(container) + 1}")
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Move this thread to the bridge, and with it the threads and processes that it starts."""
+        with open("/proc/thread-self/ns/net") as outside, open(f"/run/netns/{self._name}") as inside:
+            _enter(inside.fileno())
+            try:
+                yield
+            finally:
+                _enter(outside.fileno())
 
     def inside(self, *command: str | Path) -> list[str | Path]:
         """A command line that runs on the bridge, where the kubelet or the Docker host would be."""
@@ -124,6 +149,11 @@ class Network:
         run(tool("ip"), "-n", namespace, "-batch", "-", input="\n".join(commands))
 
 
+def _enter(namespace: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace, 0) != 0:
+        raise OSError(ctypes.get_errno(), "setns failed")
+
+
 class Container:
     def __init__(self, spec: Spec, network: Network, namespace: str, address: str) -> None:
         self.spec, self.address = spec, address
@@ -135,7 +165,7 @@ class Container:
         shell = ["sh", "-ec", "\n".join(map(shlex.join, script))]
         with self._log.open("w") as log:
             self._process = subprocess.Popen(
-                [tool("nsenter"), f"--net=/run/netns/{namespace}", *unshare, *shell],
+                tied(tool("nsenter"), f"--net=/run/netns/{namespace}", *unshare, *shell),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -144,10 +174,13 @@ class Container:
 
     def _file_system(self, root: Path, network: Network) -> list[list[str]]:
         """The commands that assemble the root directory. The mounts end with the mount namespace."""
-        volume = network.directory / f"volume-{self.spec.hostname}"
+        volume = network.directory / f"volume-{self.spec.volume_name or self.spec.hostname}"
         volume.mkdir(mode=0o700, exist_ok=True)
         os.chown(volume, self.spec.uid, self.spec.gid)
         system = ["/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", sys.base_prefix, ROOT, sys.prefix]
+        # An environment may keep packages and bytecode elsewhere.
+        system += [path for path in sys.path if path.endswith("site-packages")]
+        system += [sys.pycache_prefix] if sys.pycache_prefix else []
         mounts = {str(path): Path(path) for path in system if Path(path).exists()}
         mounts |= {"/etc/hosts": network.hosts, "/opt/allsource": Path(sys.prefix)}
         mounts |= {"/tools/tini": Path(tool("tini")), **IMAGE.files, **self.spec.mounts}

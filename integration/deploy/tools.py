@@ -31,6 +31,11 @@ def tool(name: str) -> str:
     return path or unavailable(f"needs {name}: run scripts/deploy-tools")
 
 
+def tied(*command: str | Path) -> list[str | Path]:
+    """A command line whose process dies with the calling thread, even if a timeout kills the test."""
+    return [tool("setpriv"), "--pdeathsig=KILL", *command]
+
+
 def attempt(*command: str | Path, **options: Any) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120, **options)
 
@@ -45,9 +50,9 @@ def run(*command: str | Path, **options: Any) -> str:
     return output(attempt(*command, **options))
 
 
-def wait_for(condition: Callable[[], object], what: str) -> None:
+def wait_for(condition: Callable[[], object], what: str, timeout_s: float = DEADLINE_S) -> None:
     """Poll slowly, because most conditions here start a process."""
-    deadline = time.monotonic() + DEADLINE_S
+    deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting for {what}"
         time.sleep(0.2)

@@ -9,9 +9,18 @@ image:
   pullSecrets: []
 
 # The number of nodes. A higher number adds members. Before you lower it, remove the last members with
-# `allsource cluster remove`, and confirm that by setting scaleDownTo to the new number.
+# `allsource cluster remove`. If one of them cannot run to confirm that, set scaleDownTo to the new number.
+# A value of scaleDownTo confirms one upgrade.
 replicas: 3
 scaleDownTo: 0
+
+# `helm upgrade` refuses to restart pods while an earlier one is not ready. The message names the revision
+# that overrides this for one upgrade.
+forceRevision: 0
+
+# The zone that each pod runs in, by its number, such as [a, b, c, a]. The replicas of a partition go to
+# different zones. This does not place the pods: topologySpreadConstraints does.
+zones: []
 
 # A Secret with the keys `secret` and `client-secret`, and during a rotation `previous-secret` and
 # `previous-client-secret`. By default the chart generates one and keeps it across upgrades. That needs
@@ -50,18 +59,28 @@ persistence:
 service:
   annotations: {}
 
+# See docs/operating/sizing.md.
 resources:
   requests:
-    cpu: "1"
-    memory: 1Gi
+    cpu: "2"
+    memory: 2Gi
 
 # How long a node may take to open its store before it is restarted.
 startupSeconds: 1800
+
+shutdown:
+  # How long a deleted pod keeps running while a quorum depends on it.
+  waitSeconds: 1800
+  # How long it then keeps serving, so that the Service's proxies stop using it first.
+  delaySeconds: 5
 
 antiAffinity:
   # `required` never puts two pods into one topology domain. `preferred` does if it has no choice.
   mode: required
   topologyKey: kubernetes.io/hostname
+
+# As in a pod's spec. By default, labelSelector selects the pods of this release.
+topologySpreadConstraints: []
 
 # Set a field to null where the platform assigns it, as OpenShift does with the ids.
 podSecurityContext:

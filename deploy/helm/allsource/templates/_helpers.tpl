@@ -54,11 +54,15 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- mergeOverwrite $settings (deepCopy .Values.config) | toYaml -}}
 {{- end -}}
 
+{{- define "allsource.scheme" -}}
+{{ if .Values.tls.existingSecret }}HTTPS{{ else }}HTTP{{ end }}
+{{- end -}}
+
 {{/* Takes the root context and a path. The kubelet does not verify the certificate. */}}
 {{- define "allsource.probe" -}}
 httpGet:
-  path: {{ index . 1 }}
+  path: {{ index . 1 | quote }}
   port: http
-  scheme: {{ if (index . 0).Values.tls.existingSecret }}HTTPS{{ else }}HTTP{{ end }}
+  scheme: {{ include "allsource.scheme" (index . 0) }}
 timeoutSeconds: 5
 {{- end -}}

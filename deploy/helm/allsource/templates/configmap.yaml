@@ -1,4 +1,8 @@
 {{- $name := include "allsource.name" . -}}
+{{- $zones := .Values.zones | default list -}}
+{{- if and $zones (lt (len $zones) (int .Values.replicas)) -}}
+  {{- fail (printf "zones has %d entries, but replicas is %d. Name the zone of each pod." (len $zones) (int .Values.replicas)) -}}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -13,6 +17,9 @@ data:
     {{- range until (int .Values.replicas) }}
     - id: {{ $name }}-{{ . }}
       host: {{ $name }}-{{ . }}.{{ $name }}-nodes.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+      {{- if $zones }}
+      zone: {{ index $zones . | quote }}
+      {{- end }}
       port: 7101
       http_port: 8101
       data_dir: /var/lib/allsource/data

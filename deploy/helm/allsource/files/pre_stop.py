@@ -1,0 +1,68 @@
+"""The pods' preStop hook.
+
+Arguments: the scheme of the HTTP port, the name of the headless Service, the longest wait, and the delay.
+
+The StatefulSet controller deletes a pod even while another one is down. A deleted pod's node keeps voting
+until this hook returns, so the hook first waits while a quorum depends on the node. It then delays SIGTERM
+until the Service's proxies have stopped sending new connections.
+
+The wait comes first so that pods that are deleted together do not wait for each other. The hook is part of
+the chart, not of the image, so that it works with an older image.
+"""
+
+import socket
+import ssl
+import sys
+import time
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+
+TIMEOUT_S = 5
+SILENCES_MAX = 3
+"""A node that is busy gets further tries. One that hangs is of no use to a quorum."""
+
+
+def ask(scheme: str) -> int:
+    """The status of `/health/stoppable`. No credential is sent, so the certificate is not verified."""
+    connection = HTTPConnection("127.0.0.1", 8101, timeout=TIMEOUT_S)
+    if scheme == "HTTPS":
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        connection = HTTPSConnection("127.0.0.1", 8101, timeout=TIMEOUT_S, context=tls)
+    try:
+        connection.request("GET", "/health/stoppable")
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+def is_uninstalled(service: str) -> bool:
+    """Whether the Service is gone, so that no peer will return. A failure of DNS does not count."""
+    try:
+        socket.getaddrinfo(service, None)
+    except socket.gaierror as error:
+        return error.errno == socket.EAI_NONAME
+    return False
+
+
+def main(scheme: str, service: str, wait_s: int, delay_s: int) -> str | None:
+    """Returns a failure, which Kubernetes reports as the event FailedPreStopHook."""
+    deadline, silences, failure = time.monotonic() + wait_s, 0, None
+    while silences < SILENCES_MAX:
+        try:
+            if ask(scheme) != 503 or is_uninstalled(service):
+                break
+            silences = 0
+        except ConnectionRefusedError:
+            return None  # the node does not listen, so it has neither clients nor a vote
+        except (OSError, HTTPException):
+            silences += 1
+        if time.monotonic() >= deadline:
+            failure = f"stopping after {wait_s} s, although a quorum may depend on this node"
+            break
+        time.sleep(1)
+    time.sleep(delay_s)
+    return failure
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])))

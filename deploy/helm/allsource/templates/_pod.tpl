@@ -1,0 +1,130 @@
+{{/* The pod template. `--reuse-values` omits the values that an earlier chart lacked, so they need defaults here. */}}
+{{- define "allsource.pod" -}}
+{{- $name := include "allsource.name" . -}}
+{{- $wait := dig "waitSeconds" 1800 (.Values.shutdown | default dict) | int -}}
+{{- $delay := dig "delaySeconds" 5 (.Values.shutdown | default dict) | int -}}
+metadata:
+  labels:
+    {{- merge (include "allsource.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 4 }}
+  annotations:
+    checksum/settings: {{ include "allsource.settings" . | sha256sum | quote }}
+    {{- with .Values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  automountServiceAccountToken: false
+  # A Service named allsource would otherwise add variables that begin with ALLSOURCE_.
+  enableServiceLinks: false
+  # The preStop hook counts towards it.
+  terminationGracePeriodSeconds: {{ add $wait $delay 30 }}
+  securityContext:
+    {{- toYaml .Values.podSecurityContext | nindent 4 }}
+  affinity:
+    podAntiAffinity:
+      {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" (include "allsource.selector" . | fromYaml)) }}
+      {{- if eq .Values.antiAffinity.mode "required" }}
+      requiredDuringSchedulingIgnoredDuringExecution:
+        {{- list $term | toYaml | nindent 8 }}
+      {{- else }}
+      preferredDuringSchedulingIgnoredDuringExecution:
+        {{- list (dict "weight" 100 "podAffinityTerm" $term) | toYaml | nindent 8 }}
+      {{- end }}
+  {{- with .Values.topologySpreadConstraints }}
+  topologySpreadConstraints:
+    {{- range . }}
+    {{- $pods := dict "labelSelector" (dict "matchLabels" (include "allsource.selector" $ | fromYaml)) }}
+    - {{ ternary . (merge $pods .) (hasKey . "labelSelector") | toJson }}
+    {{- end }}
+  {{- end }}
+  {{- range $key, $value := pick .Values "nodeSelector" "tolerations" "priorityClassName" }}
+  {{- if $value }}
+  {{- dict $key $value | toYaml | nindent 2 }}
+  {{- end }}
+  {{- end }}
+  {{- with .Values.image.pullSecrets }}
+  imagePullSecrets:
+    {{- range . }}
+    - name: {{ quote . }}
+    {{- end }}
+  {{- end }}
+  containers:
+    - name: allsource
+      image: "{{ required "Set image.repository to where you pushed the image." .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      args: [node]
+      env:
+        - name: ALLSOURCE_CONFIG
+          value: /etc/allsource/config/allsource.yaml
+        - name: ALLSOURCE_NODE_ID
+          valueFrom:
+            fieldRef: {fieldPath: metadata.name}
+        {{- range $variable, $key := dict "ALLSOURCE_CLUSTER_SECRET" "secret" "ALLSOURCE__CLIENT_SECRET" "client-secret" "ALLSOURCE__PREVIOUS_SECRET" "previous-secret" "ALLSOURCE__PREVIOUS_CLIENT_SECRET" "previous-client-secret" }}
+        - name: {{ $variable }}
+          valueFrom:
+            secretKeyRef:
+              name: {{ include "allsource.secretName" $ | quote }}
+              key: {{ $key }}
+              optional: {{ hasPrefix "previous" $key }}
+        {{- end }}
+        {{- with .Values.extraEnv }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      ports:
+        - {name: native, containerPort: 7101}
+        - {name: http, containerPort: 8101}
+      # Not /health/ready: a node that waits for its peers must not be restarted.
+      startupProbe:
+        {{- include "allsource.probe" (list . "/health/live") | nindent 8 }}
+        periodSeconds: 2
+        failureThreshold: {{ div .Values.startupSeconds 2 }}
+      livenessProbe:
+        {{- include "allsource.probe" (list . "/health/live") | nindent 8 }}
+        periodSeconds: 10
+        failureThreshold: 6
+      # A partition without a quorum must not take the pods that serve the others out of the Service.
+      readinessProbe:
+        {{- include "allsource.probe" (list . "/health/ready?partial=true") | nindent 8 }}
+        periodSeconds: 2
+        failureThreshold: 3
+      lifecycle:
+        preStop:
+          exec:
+            command:
+              - python
+              - -I
+              - -c
+              - {{ .Files.Get "files/pre_stop.py" | toJson }}
+              - {{ include "allsource.scheme" . }}
+              - {{ $name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+              - {{ quote $wait }}
+              - {{ quote $delay }}
+      resources:
+        {{- toYaml .Values.resources | nindent 8 }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities:
+          drop: [ALL]
+      terminationMessagePolicy: FallbackToLogsOnError
+      {{- $secrets := dict "tls" .Values.tls.existingSecret "users" .Values.users.existingSecret }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/allsource}
+        - {name: config, mountPath: /etc/allsource/config, readOnly: true}
+        {{- range $volume, $secret := $secrets }}
+        {{- if $secret }}
+        - {name: {{ $volume }}, mountPath: /etc/allsource/{{ $volume }}, readOnly: true}
+        {{- end }}
+        {{- end }}
+  volumes:
+    - name: config
+      configMap:
+        name: {{ $name }}
+    {{- range $volume, $secret := $secrets }}
+    {{- if $secret }}
+    - name: {{ $volume }}
+      secret:
+        secretName: {{ quote $secret }}
+        defaultMode: 288  # 0440: the files belong to root and to fsGroup
+    {{- end }}
+    {{- end }}
+{{- end -}}
