@@ -6,6 +6,7 @@ The exit must happen even if writing the last log line fails (rule 31).
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -39,6 +40,8 @@ NOT_AGAIN = (EXIT_SYNC_FAILED, EXIT_LEFT)
 
 _sync_failure_recorders: list[Callable[[BaseException], None]] = []
 """They belong to the process, like its exit."""
+_recording = threading.RLock()
+"""Held while they run. A failed sync also fails other threads, whose exit must not come first."""
 
 
 def end_process(status: int, report: Callable[[], object]) -> None:
@@ -47,7 +50,8 @@ def end_process(status: int, report: Callable[[], object]) -> None:
         with suppress(Exception):
             report()
     finally:
-        os._exit(status)
+        with _recording:
+            os._exit(status)
 
 
 def is_temporary(error: BaseException) -> bool:
@@ -62,9 +66,10 @@ def is_temporary(error: BaseException) -> bool:
 def end_for_failed_sync(log: FilteringBoundLogger, error: BaseException) -> None:
     """Exit after a failed sync, which is never retried (rule 16)."""
     if not _exit_if_resource_failed(log, error):
-        for record in _sync_failure_recorders:
-            with suppress(Exception):
-                record(error)
+        with _recording:
+            for record in _sync_failure_recorders:
+                with suppress(Exception):
+                    record(error)
         end_process(
             EXIT_SYNC_FAILED,
             lambda: log.critical(

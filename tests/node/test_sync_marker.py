@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 import threading
@@ -17,7 +18,12 @@ import structlog
 
 from allsource.cli.control.ports import free_ports
 from allsource.node import sync_marker
-from allsource.node.replica.exit import EXIT_SYNC_FAILED
+from allsource.node.replica.exit import (
+    EXIT_SYNC_FAILED,
+    end_for_broken_state,
+    end_for_failed_sync,
+    recording_failed_syncs,
+)
 from allsource.node.sync_marker import MEMORY, NAME, SyncMarker
 from tests.support.nodes import settings_in
 from tests.waiting import DEADLINE_S, until
@@ -126,6 +132,23 @@ async def test_a_node_that_waits_does_so_even_if_the_disk_refuses_the_marker(mac
     await until(lambda: machine.names(machine.in_memory))
     machine.in_memory.unlink()
     await machine.until_it_appends()
+
+
+def test_the_exit_of_another_thread_waits_for_the_marker(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps: list[str] = []
+    monkeypatch.setattr(os, "_exit", lambda status: steps.append("exit"))
+    log = structlog.wrap_logger(None, processors=[structlog.testing.LogCapture()])
+    other = threading.Thread(target=end_for_broken_state, args=(log, OSError()))
+
+    def record(error: BaseException) -> None:
+        other.start()
+        other.join(0.1)
+        steps.append("marker")
+
+    with recording_failed_syncs(record):
+        end_for_failed_sync(log, OSError())
+    other.join()
+    assert steps == ["marker", "exit", "exit"]
 
 
 def test_a_disk_that_hangs_does_not_hold_up_the_exit(
