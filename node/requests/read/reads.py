@@ -35,7 +35,9 @@ from allsource.cluster.protocol.requests import (
     MemberShare,
     PageRead,
     PartitionPage,
+    ReadLag,
     ReadMark,
+    ReadPartition,
     ReadRequest,
     ReadStream,
     StreamPage,
@@ -50,6 +52,7 @@ from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
 from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import (
     AllsourceError,
     Corrupt,
@@ -386,12 +389,14 @@ def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
 
 
 def _is_system_read(request: ReadRequest) -> bool:
-    """Whether a read is for system streams, marks or a consumer group's coordinator."""
+    """Whether a read is for system streams, marks or the state of a consumer group."""
     if isinstance(request, ReadStream):
         return request.stream.startswith(SYSTEM_PREFIX)
     if isinstance(request, ListStreams):
         return request.prefix.startswith(SYSTEM_PREFIX)
-    return isinstance(request, ReadMark | GroupHeartbeat)
+    if isinstance(request, ReadPartition):  # a read past the end only asks for the newest position
+        return request.forward and request.from_position == NUMBER_MAX
+    return isinstance(request, ReadMark | ReadLag | GroupHeartbeat)
 
 
 def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:

@@ -10,7 +10,14 @@ import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
-from allsource.cluster.protocol.requests import AppendRequest, GroupHeartbeat, ReadMark, ReadStream
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    GroupHeartbeat,
+    ReadLag,
+    ReadMark,
+    ReadPartition,
+    ReadStream,
+)
 from allsource.config.schema import Limits
 from allsource.node.activity import recorder
 from allsource.node.activity.failovers import FailoverWatch
@@ -19,6 +26,7 @@ from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.metrics import APPENDS, MARK_MOVES, QUERY
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.entry import Mark
 from tests.node.appends import append, events
 from tests.node.members import Cluster, streams_in, until
@@ -80,7 +88,9 @@ async def test_the_clusters_own_reads_are_no_traffic() -> None:
     async with Cluster(1) as cluster:
         for request in (ReadStream("$retention"), ReadMark(0, "billing"), GroupHeartbeat("billing")):
             await cluster.ask("n1", request)
-        assert cluster.metrics["n1"].histogram(QUERY).count >= 3
+        for request in (ReadLag(0, 0), ReadPartition(0, NUMBER_MAX)):  # the console's poll of the groups
+            await cluster.ask("n1", request)
+        assert cluster.metrics["n1"].histogram(QUERY).count >= 5
         cursor = report(cluster).cursor
         await until(lambda: len(report(cluster, after=cursor).samples) >= 2)
         assert {sample.nodes["n1"].reads_per_s for sample in report(cluster).samples} == {0}
