@@ -12,12 +12,20 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, ConsoleMessage, Page, expect, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Page, Route, expect, sync_playwright
 
+from allsource.node.console.site import STATIC
 from integration.chromium import launch_options
 from integration.console.nodes import USERS_FILE, Nodes, running
 from integration.harness import PATIENCE_S
 from tests.orphans import children, kill_leaked
+
+FASTER_POLLS = """{
+  const [later, now] = [setTimeout, performance.now.bind(performance)];
+  globalThis.setTimeout = (handler, ms) => later(handler, handler.name === "wake" ? ms / 5 : ms);
+  performance.now = () => 5 * now();
+}"""
+"""Shortens the pauses of `sleep` in lib/poll.js and `watch`. Timeouts and toasts keep their real length."""
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -69,6 +77,22 @@ def secured(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> Itera
         yield nodes
 
 
+@pytest.fixture(scope="package")
+def modules(browser: Browser) -> Iterator[Page]:
+    """An empty page without a cluster, which can import the console's modules to test their decisions."""
+
+    def serve(route: Route) -> None:
+        path = STATIC / route.request.url.removeprefix(home)
+        route.fulfill(path=path) if path.is_file() else route.fulfill(content_type="text/html")
+
+    home = "http://localhost/"  # no request leaves the browser
+    with browser.new_context() as context:
+        context.route("**", serve)
+        page = context.new_page()
+        page.goto(home)
+        yield page
+
+
 @pytest.fixture
 def allowed_errors() -> list[str]:
     """Regular expressions for the errors that a test expects in the browser's log, such as `net::ERR_`
@@ -88,8 +112,10 @@ def page(browser: Browser, allowed_errors: list[str]) -> Iterator[Page]:
     with browser.new_context(
         viewport={"width": 1280, "height": 900},
         permissions=["clipboard-read", "clipboard-write"],
+        reduced_motion="reduce",  # a click waits for the end of an animation
         ignore_https_errors=True,  # stands in for importing a cluster's CA
     ) as context:
+        context.add_init_script(FASTER_POLLS)
         context.set_default_timeout(PATIENCE_S * 1000)
         context.on("console", on_message)
         context.on("weberror", lambda found: errors.append(f"uncaught: {found.error.stack or found.error}"))

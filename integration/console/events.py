@@ -46,6 +46,19 @@ def expect_numbers(page, numbers):
     expect(rows(page).locator(".event-number")).to_have_text([f"{number:,}" for number in numbers])
 
 
+def left_edges(element, *words):
+    """Where the first occurrence of each word is drawn in an element."""
+    script = """(element, words) => words.map((word) => {
+      const walker = document.createTreeWalker(element, NodeFilter.SHOW_TEXT);
+      while (walker.nextNode() && !walker.currentNode.data.includes(word));
+      const [range, text] = [new Range(), walker.currentNode];
+      range.setStart(text, text.data.indexOf(word));
+      range.setEnd(text, text.data.indexOf(word) + word.length);
+      return range.getBoundingClientRect().left;
+    })"""
+    return element.evaluate(script, words)
+
+
 def copied(page, control):
     """What a button copies."""
     control.click()

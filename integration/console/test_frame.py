@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import colorsys
 import re
 
 import pytest
@@ -88,6 +89,25 @@ def test_the_theme_follows_the_system_until_the_user_chooses(page: Page, cluster
     assert background() == light
 
 
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_no_node_has_the_hue_of_a_warning_or_an_error(modules: Page, scheme: str) -> None:
+    modules.add_style_tag(url="style.css")
+
+    def hue_and_saturation(token: str) -> tuple[float, float]:
+        style = f"color-scheme: {scheme}; color: var(--{token})"
+        color = modules.evaluate(
+            "(style) => (document.body.style = style, getComputedStyle(document.body).color)", style
+        )
+        hue, saturation, _ = colorsys.rgb_to_hsv(*map(int, re.findall(r"\d+", color)))
+        return 360 * hue, saturation
+
+    for node in range(8):
+        hue, saturation = hue_and_saturation(f"node-{node}")
+        for state in ("warn", "bad"):
+            distance = abs((hue - hue_and_saturation(state)[0] + 180) % 360 - 180)
+            assert distance >= 45 or saturation < 0.1, (node, state)
+
+
 def test_no_view_scrolls_sideways_in_a_narrow_window(page: Page, cluster: Nodes) -> None:
     stream = "narrow-" + "w" * 120
     cluster.append(stream, {"type": "T" * 200, "data": {"text": "x" * 500}})
@@ -145,7 +165,7 @@ def test_without_any_node_the_page_says_that_it_is_stale_and_recovers(
 
     page.context.set_offline(True)
     expect(notice).to_contain_text("stale")
-    expect(page.get_by_role("banner")).not_to_contain_text("Healthy")
+    expect(page.get_by_role("banner")).not_to_contain_text("nodes up")
     expect(page.get_by_role("region", name="Members")).to_be_visible()
     page.get_by_role("link", name="Retention").click()
     expect(page.get_by_role("alert")).to_contain_text("unreachable")
@@ -153,4 +173,4 @@ def test_without_any_node_the_page_says_that_it_is_stale_and_recovers(
     page.context.set_offline(False)
     expect(page.get_by_role("region", name="Retention policies")).to_be_visible()
     expect(notice).to_be_empty()
-    expect(page.get_by_role("banner")).to_contain_text("Healthy")
+    expect(page.get_by_role("banner")).to_contain_text("3 nodes up")

@@ -26,7 +26,7 @@ class Worker:
 
     async def handle(self, event, context):
         if event.json() in self.broken:
-            raise ValueError(f"{MARKUP} is \u202enot valid")
+            raise ValueError(f"{MARKUP} is \u202enot valid: {event.json()}")
         self.handled.append(event.json())
 
 
@@ -78,6 +78,10 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
     group = f"{MARKUP} & ?#%"
     append(cluster, "parks-<i>", *range(22))
     append(cluster, "parks-other", 100)
+    page.route(  # shorter pages need fewer events
+        re.compile(r"/parked\?"),
+        lambda route: route.continue_(url=re.sub(r"limit=\d+", "limit=20", route.request.url)),
+    )
     with working(page, cluster, group, "parks-", broken={0, 100}) as worker:
         page.goto(cluster.url("/groups"))
         row = page.get_by_role("row").filter(has_text=group)
@@ -88,7 +92,11 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
         expect(page.get_by_role("region", name="Members")).to_contain_text("32 partitions")
 
         parked = page.get_by_role("region", name="Parked events")
+        parked.get_by_role("button", name="Show all").click()
         expect(parked.get_by_role("link")).to_have_count(20)
+        listed = cluster.call("GET", f"/v1/groups/-/parked?{urlencode({'id': group})}")[1]["events"]
+        shown = parked.locator("time").evaluate_all("(all) => all.map((one) => one.dateTime)")
+        assert sorted(shown) == sorted(event["time"] for event in listed[:20])
         expect(parked).to_contain_text(f"{MARKUP} is ")
         expect(parked).to_contain_text("<b>Paid</b>")
         assert "\u202e" not in parked.inner_text()
@@ -110,6 +118,21 @@ def test_parked_events_are_shown_paged_and_replayed(page, cluster):
         page.get_by_role("dialog").get_by_role("button", name="Replay", exact=True).click()
         expect(parked).to_contain_text("No parked events")
         assert worker.handled[22:] == [100]
+
+
+def test_parked_events_are_grouped_by_error_and_spoil_the_overviews_verdict(page, cluster):
+    for number, value in enumerate(["rare", "common", "common"]):
+        append(cluster, f"causes-{number}", value)
+    append(cluster, "causes-0", "waits")
+    with working(page, cluster, "causes", "causes-", broken={"rare", "common"}):
+        page.goto(cluster.url(route("causes")))
+        causes = page.get_by_role("region", name="Parked events").locator(".group-cause")
+        expect(causes).to_have_text(
+            [re.compile(text) for text in ("^2 events.*common", "^1 event.*rare", "^1 eventBehind")]
+        )
+        page.get_by_role("link", name="Overview").click()
+        expect(page.get_by_role("region", name="Warnings")).to_contain_text("“causes” has 4 parked events")
+        expect(page.locator("body")).not_to_contain_text("Healthy")
 
 
 def test_the_lag_of_a_paused_group_is_charted_across_navigation(page, cluster):

@@ -27,7 +27,20 @@ def leaders(cluster, node="n1"):
 
 
 def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, cluster):
+    ages = dict.fromkeys(cluster.process.ids, "NaN")  # a node never forgets a backup, so they are made up
+    for node in ages:
+        page.route(
+            cluster.process.url(node, "/metrics"),
+            lambda route, _, node=node: route.fulfill(
+                body=f"allsource_backup_age_seconds {ages[node]}\n",
+                headers={"access-control-allow-origin": "*"},
+            ),
+        )
     page.goto(cluster.url("/"))
+    expect(page.get_by_role("region", name="Warnings")).to_contain_text("no backup")
+    expect(health(page)).not_to_contain_text("Healthy")
+    ages["n3"] = "60"
+    page.reload()
     expect(health(page)).to_contain_text("Healthy: 3 nodes are up")
     owners = leaders(cluster)
     for node in cluster.process.ids:
@@ -56,9 +69,9 @@ def test_shows_health_traffic_and_partitions_that_lead_to_their_events(page, clu
 
 
 def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, allowed_errors):
-    allowed_errors += ["net::ERR_", "status of 503 .*health/ready"]
+    allowed_errors += ["net::ERR_", "status of 50[34] .*(health/ready|v1/groups)"]
     page.goto(cluster.url("/"))
-    expect(health(page)).to_contain_text("Healthy")
+    expect(health(page)).to_contain_text("ll 32 partitions accept writes")
     total = len(leaders(cluster))
 
     cluster.kill("n1")
@@ -73,6 +86,11 @@ def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, 
     cluster.kill("n2")
     expect(health(page)).to_contain_text("No partition accepts writes")
     expect(partitions(page, "No leader").filter(has_text="no quorum")).to_have_count(total)
+    warnings = page.get_by_role("region", name="Warnings")
+    expect(warnings.locator("code").first).to_have_text("allsource node --id n1")
+    expect(warnings.get_by_text("unsafe-recover")).to_be_hidden()
+    warnings.locator(".notice").last.get_by_text("Last resort").click()
+    expect(warnings.get_by_text("unsafe-recover")).to_be_visible()
 
     cluster.kill("n3")
     expect(health(page)).to_contain_text("unknown")
@@ -80,7 +98,9 @@ def test_follows_the_loss_of_its_own_node_and_then_of_the_quorum(page, cluster, 
 
 def test_a_user_with_narrow_grants_sees_one_nodes_health_without_its_traffic(page, secured, sign_in):
     sign_in(secured.add_user("overview-writer", {"roles": ["append"], "streams": ["overview-*"]}))
-    expect(health(page)).to_contain_text("Healthy: 1 node is up")
+    expect(health(page)).to_contain_text(
+        re.compile("^1 node is up.*Not checked: backups and consumer groups")
+    )
     expect(page.get_by_text("need the role ops")).to_be_visible()
     expect(page.get_by_role("slider")).to_have_count(0)
     expect(page.get_by_role("columnheader", name="Stored")).to_have_count(0)
@@ -151,7 +171,12 @@ STATES = [
         made_up(9, {"n5": DOWN, "n6": DOWN, 3: {"owner": None}, 5: {"owner": "n7"}}),
         [],
         "bad",
-        [("bad", "No quorum for 2 partitions (3\u20134)"), ("warn", "n5"), ("warn", "n6")],
+        [
+            ("bad", "No quorum for 2 partitions (3\u20134)"),
+            ("warn", "n5"),
+            ("warn", "n6"),
+            ("info", "Last resort"),
+        ],
     ),
     (
         made_up(3, {"n2": {"damaged": [0]}}),
@@ -174,18 +199,48 @@ STATES = [
     (made_up(3, {0: {"wanted": ["n2", "n3", "n1"]}}), [], "ok", []),
     (made_up(4, {"n4": EXPECTED, 3: {"owner": "n1"}}), [], "ok", [("info", "n4 has not joined")]),
 ]
-JUDGE = """async ([status, lag]) => {
+
+
+def groups(count=1, **fields):
+    group = {"group": "g", "status": "running", "lag": 0, "parked": 0, "last_error": None}
+    return {"groups": [group | fields] * count}
+
+
+CHECKS = [
+    # what is known of the groups and backups of a faultless cluster, and the results as above
+    ({"backupAgeMs": 25 * 3_600_000}, "ok", []),
+    ({"backupAgeMs": 27 * 3_600_000}, "warn", [("warn", "1 d 3 h old")]),
+    ({"backupAgeMs": None}, "warn", [("warn", "no backup")]),
+    ({"pending": ["backups"]}, "info", []),
+    ({"unchecked": ["consumer groups"]}, "info", []),
+    (groups(lag=10_000), "ok", []),
+    (groups(status="stopped"), "ok", []),
+    (groups(status="paused"), "ok", []),
+    (groups(lag=10_001), "warn", [("warn", "10,001 events")]),
+    (groups(status="stopped", lag=1), "warn", [("warn", "no worker")]),
+    (groups(status="paused", lag=1), "warn", [("warn", "paused")]),
+    (
+        groups(status="failing", last_error="no", parked=2),
+        "warn",
+        [("warn", "stuck"), ("warn", "2 parked")],
+    ),
+    (groups(7, parked=1), "warn", [("warn", "1 parked")] * 5 + [("warn", "2 more")]),
+]
+JUDGE = """async ([status, lag, found]) => {
   const { healthOf, partitionsOf, warningsOf } = await import("./views/overview-health.js");
   const partitions = partitionsOf(status, lag);
-  const warnings = warningsOf(status, partitions);
-  return [healthOf(status, partitions, warnings).level, warnings];
+  const [pending, unchecked] = [new Set(found.pending), new Set(found.unchecked)];
+  const checks = { groups: [], ...found, pending, unchecked };
+  const warnings = warningsOf(status, partitions, checks);
+  return [healthOf(status, partitions, warnings, checks).level, warnings];
 }"""
 
 
-def test_each_problem_has_its_warning_and_commands_that_exist(page, cluster):
-    page.goto(cluster.url("/"))
-    for status, lag, level, expected in STATES:
-        found_level, warnings = page.evaluate(JUDGE, [status, lag])
+def test_each_problem_has_its_warning_and_commands_that_exist(modules):
+    cases = [([status, lag, {}], *results) for status, lag, *results in STATES]
+    cases += [([made_up(3), [], checks], *results) for checks, *results in CHECKS]
+    for arguments, level, expected in cases:
+        found_level, warnings = modules.evaluate(JUDGE, arguments)
         assert (found_level, [one["level"] for one in warnings]) == (level, [one[0] for one in expected]), (
             warnings
         )
@@ -196,11 +251,10 @@ def test_each_problem_has_its_warning_and_commands_that_exist(page, cluster):
                 assert result.exit_code == 0, result.output
 
 
-def test_charts_add_rates_take_the_highest_percentile_and_have_round_ticks(page, cluster):
-    page.goto(cluster.url("/"))
+def test_charts_add_rates_take_the_highest_percentile_and_have_round_ticks(modules):
     rows = {2000: {"n1": 1, "n2": 5}, 4000: {"n1": 2, "n2": None}, 10_000: {}}
     samples = [{"time_ms": at, "nodes": {n: {"x": x} for n, x in row.items()}} for at, row in rows.items()]
-    found = page.evaluate(
+    found = modules.evaluate(
         """async (history) => {
           const { highest, ofNode, total } = await import("./views/overview-traffic.js");
           return [total(history, "x"), highest(history, "x"), ofNode(history, "n2", "x")];
@@ -213,7 +267,7 @@ def test_charts_add_rates_take_the_highest_percentile_and_have_round_ticks(page,
         [5, None, None, None],
     ]
     ticks = "async ([max, options]) => (await import('./lib/axes.js')).valueTicks(max, options)"
-    assert page.evaluate(ticks, [1234, {}]) == [0, 500, 1000, 1500]
-    assert page.evaluate(ticks, [0.27, {}]) == [0, 0.1, 0.2, 0.3]
-    assert page.evaluate(ticks, [0, {"minStep": 1}]) == [0, 1]
-    assert page.evaluate(ticks, [5.5 * 2**20, {"base": 1024}]) == [0, 2 << 20, 4 << 20, 6 << 20]
+    assert modules.evaluate(ticks, [1234, {}]) == [0, 500, 1000, 1500]
+    assert modules.evaluate(ticks, [0.27, {}]) == [0, 0.1, 0.2, 0.3]
+    assert modules.evaluate(ticks, [0, {"minStep": 1}]) == [0, 1]
+    assert modules.evaluate(ticks, [5.5 * 2**20, {"base": 1024}]) == [0, 2 << 20, 4 << 20, 6 << 20]

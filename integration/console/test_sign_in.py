@@ -51,6 +51,7 @@ def test_a_revoked_token_returns_to_the_form_and_keeps_the_route(
     token = secured.add_user("successor", {"roles": ["ops"]})
     secured.remove_user("leaver")
     expect(page.get_by_text("no longer valid")).to_be_visible()
+    expect(page.get_by_role("button", name="Continue without a token")).to_have_count(0)
     page.get_by_label("Access token").fill(token)
     page.keyboard.press("Enter")
     expect(page.get_by_role("region", name="Retention policies")).to_be_visible()
@@ -67,7 +68,9 @@ def test_a_reader_sees_only_the_sections_that_it_may_use(
     expect(page.get_by_text("no access")).to_be_visible()
 
 
-def test_signing_in_is_optional_while_anonymous_callers_are_allowed(page: Page, tmp_path: Path) -> None:
+def test_signing_in_is_optional_while_anonymous_callers_are_allowed(
+    page: Page, tmp_path: Path, allowed_errors: list[str]
+) -> None:
     with running(tmp_path, 1, auth={"users_file": USERS_FILE, "anonymous": "allow"}) as nodes:
         token = nodes.add_user("grace", {"roles": ["read"]})
         page.goto(nodes.url("/operations"))
@@ -82,6 +85,21 @@ def test_signing_in_is_optional_while_anonymous_callers_are_allowed(page: Page, 
         page.keyboard.press("Enter")
         expect(page.get_by_text("no access")).to_be_visible()
         page.get_by_role("button", name="Sign out").click()
+        expect(members).to_be_visible()
+
+        allowed_errors.append("status of 401")
+        page.get_by_role("button", name="Sign in").click()
+        page.get_by_label("Access token").fill(token)
+        page.keyboard.press("Enter")
+        expect(page.get_by_text("no access")).to_be_visible()
+        nodes.remove_user("grace")
+        expect(page.get_by_text("no longer valid")).to_be_visible()
+        page.get_by_role("button", name="Continue without a token").click()
+        expect(members).to_be_visible()
+
+        page.evaluate("(token) => sessionStorage.setItem('allsource.token', token)", token)
+        page.reload()  # as if the token had been revoked just before
+        page.get_by_role("button", name="Continue without a token").click()
         expect(members).to_be_visible()
         page.close()
 

@@ -10,11 +10,13 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import expect
 
+from allsource.storage.model import groups
 from integration.console.events import (
     append,
     button,
     copied,
     expect_numbers,
+    left_edges,
     link,
     open_view,
     rows,
@@ -22,6 +24,7 @@ from integration.console.events import (
     stored,
 )
 
+DELETED_GROUP = {"events": [{"type": groups.DELETED, "data": {}}]}
 MARKUP = "<img src=x onerror=alert(1)>"
 EXACT = '{"b":12345678901234567890123,"2":1.0,"1":[1e999,-0,"\\u00e9\\"}],"],\n "b":{},"data":null}'
 
@@ -208,6 +211,58 @@ def test_every_name_works_and_stays_text(page, cluster, allowed_errors):
         expect(page.get_by_text("This stream does not exist")).to_be_visible()
     open_view(page, cluster, "/stream", id="-", since="yesterday")
     expect(page.get_by_role("alert")).to_contain_text("since")
+
+
+KEY, VALUE = "מפתח", "قيمة"
+
+
+def test_a_right_to_left_key_stays_before_its_value(page, cluster):
+    append_text(cluster, "bidi", f'{{"{KEY}":"{VALUE}"}}')
+    open_view(page, cluster, "/stream", id="bidi", open=1)
+    data = page.get_by_role("region", name="Data")
+    places = [left_edges(rows(page).locator("summary"), KEY, VALUE), left_edges(data, KEY, VALUE)]
+    button(data, "As stored").click()
+    assert [key < value for key, value in [*places, left_edges(data, KEY, VALUE)]] == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (f"KeyError: {{'{KEY}': '{VALUE}'}}", [KEY, VALUE]),
+        (f'["{KEY}\\\\", 12, "{VALUE}"]', [KEY, "12", VALUE]),
+        (f"group “{KEY}” 12", [KEY, "12"]),
+        (f"{KEY} · {VALUE}", [KEY, VALUE]),
+        (f'"{KEY}, {VALUE}"', [VALUE, KEY]),  # one value reads from the right
+        (f'"{KEY}\\"{VALUE}"', [VALUE, KEY]),
+        (f"{KEY}'{VALUE}", [VALUE, KEY]),
+    ],
+    ids=["error", "array", "sentence", "notes", "phrase", "escaped quote", "apostrophe"],
+)
+def test_any_text_keeps_the_order_of_its_right_to_left_values(modules, text, words):
+    show = (
+        "async (text) => document.body.replaceChildren((await import('./lib/dom.js')).h('p', null, text))"
+    )
+    modules.evaluate(show, text)
+    assert modules.locator("p").text_content() == text
+    edges = left_edges(modules.locator("p"), *words)
+    assert edges == sorted(edges)
+
+
+def test_system_streams_are_listed_only_on_request(page, cluster):
+    page.route(  # the system streams fill more than one response
+        re.compile(r"/v1/streams\?"),
+        lambda route: route.continue_(url=re.sub(r"limit=\d+", "limit=3", route.request.url)),
+    )
+    for number in range(4):
+        assert cluster.call("POST", f"/v1/streams/$group%2Flisted-{number}/events", DELETED_GROUP)[0] == 201
+    for stream in ("!first", "%second"):  # they sort before and after `$`
+        append(cluster, stream, 1)
+    open_view(page, cluster, "/streams")
+    names = page.locator("td.stream-name")
+    expect(names.first).to_have_text("!first")
+    expect(names.nth(1)).to_have_text("%second")
+    link(page, "System streams").click()
+    expect(names.filter(has_text="$group/").first).to_be_visible()
 
 
 def test_append_checks_its_input_and_a_retry_stores_nothing_twice(page, cluster, allowed_errors):

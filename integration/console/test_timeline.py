@@ -200,16 +200,14 @@ INCIDENTS = """async (responses) => {
 }"""
 
 
-def test_responses_of_any_nodes_become_one_list_of_incidents(page, cluster):
-    page.goto(cluster.url("/timeline"))
-    found = {name: page.evaluate(INCIDENTS, responses) for name, (responses, _) in HISTORIES.items()}
+def test_responses_of_any_nodes_become_one_list_of_incidents(modules):
+    found = {name: modules.evaluate(INCIDENTS, responses) for name, (responses, _) in HISTORIES.items()}
     assert found == {name: expected for name, (_, expected) in HISTORIES.items()}
 
 
-def test_a_leader_that_is_elected_again_is_not_called_new(page, cluster):
-    page.goto(cluster.url("/timeline"))
+def test_a_leader_that_is_elected_again_is_not_called_new(modules):
     stall = report(*KILL[:4], (1700, "n1", "up"), (1750, 1, "n1"))
-    effect = page.evaluate(
+    effect = modules.evaluate(
         """async (response) => {
           const { merged } = await import("./lib/history.js");
           const { incidentsOf } = await import("./lib/incidents.js");

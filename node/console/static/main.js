@@ -4,7 +4,7 @@ import { h } from "./lib/dom.js";
 import { renderMasthead, startMasthead } from "./lib/masthead.js";
 import { sleep } from "./lib/poll.js";
 import { current, href, onNavigate } from "./lib/router.js";
-import { me, start } from "./lib/session.js";
+import { allowsAnonymous, me, signOut, start } from "./lib/session.js";
 import { card, empty, errorBox, loading, page } from "./lib/ui.js";
 import * as groups from "./views/groups.js";
 import * as operations from "./views/operations.js";
@@ -32,7 +32,7 @@ function nextView() {
 
 async function render(reason) {
   const { root, signal } = nextView();
-  if (!me()) return renderSignIn(root, { reason });
+  if (!me()) return renderSignIn(root, { reason, cancel: allowsAnonymous() && signOut });
   const { path, params } = current();
   try {
     await (ROUTES.get(path) ?? renderNotFound)(root, params, signal);

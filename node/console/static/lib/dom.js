@@ -5,6 +5,11 @@ const SVG = "http://www.w3.org/2000/svg";
 /** Characters that are invisible or reorder their neighbours. Joiners stay, because emoji need them. */
 const HIDDEN = /[\p{Cc}\p{Cs}\p{Zl}\p{Zp}\p{Bidi_Control}\u00ad\u200b\u2060-\u2064\ufeff]/gu;
 
+/** The blocks of the scripts that are written from right to left. */
+const RIGHT_TO_LEFT = /[\u0590-\u08ff\ufb1d-\ufdff\ufe70-\ufefc\u{10800}-\u{10fff}\u{1e800}-\u{1efff}]/u;
+/** What separates one value from the next: a quote that is not escaped or inside a word, a line break, or ` · `. */
+const SEPARATOR = /((?<!\p{L}|(?<!\\)\\)["']|(?<!(?<!\\)\\)["'](?!\p{L})|[“”\n]| · )/u;
+
 /** The state of a form control. The attribute of the same name would only set its default. */
 const PROPERTIES = new Set(["value", "checked", "selected"]);
 
@@ -16,12 +21,12 @@ const PROPERTIES = new Set(["value", "checked", "selected"]);
  * @param {...*} children Nodes, text, or arrays of them. Null and booleans are skipped.
  */
 export function h(tag, attrs, ...children) {
-  return build(document.createElement(tag), attrs, children);
+  return build(document.createElement(tag), attrs, nodes(children));
 }
 
 /** An SVG element; see `h`. */
 export function svg(tag, attrs, ...children) {
-  return build(document.createElementNS(SVG, tag), attrs, children);
+  return build(document.createElementNS(SVG, tag), attrs, nodes(children, (text) => document.createTextNode(text)));
 }
 
 /** A user's name for something, isolated from the direction of the surrounding text. */
@@ -35,15 +40,29 @@ export function visible(text) {
 }
 
 /** Children, as `h` accepts them, as a flat list of nodes. */
-export function nodes(children) {
+export function nodes(children, nodeOf = isolated) {
   return children
     .flat(Infinity)
     .filter((child) => child != null && typeof child !== "boolean")
-    .map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+    .map((child) => (child instanceof Node ? child : nodeOf(String(child))));
+}
+
+/**
+ * A node for text. A browser reverses adjacent right-to-left values together with the punctuation between them,
+ * so a key and its value would swap places. Each such value therefore gets its own direction.
+ */
+function isolated(text) {
+  if (!RIGHT_TO_LEFT.test(text)) return document.createTextNode(text);
+  const span = document.createElement("span");
+  for (const part of text.split(SEPARATOR)) {
+    const parent = RIGHT_TO_LEFT.test(part) ? span.appendChild(document.createElement("bdi")) : span;
+    parent.append(part);
+  }
+  return span;
 }
 
 function build(element, attrs, children) {
-  for (const child of nodes(children)) element.append(child); // first: a select's value needs its options
+  for (const child of children) element.append(child); // first: a select's value needs its options
   for (const [key, value] of Object.entries(attrs ?? {})) {
     if (value != null) assign(element, key, value);
   }

@@ -55,6 +55,7 @@ function sectionLink({ label, paths }) {
   return h("a", { href: href(paths[0]), "aria-current": paths.includes(current().path) ? "page" : null }, label);
 }
 
+/** The state of the nodes only. The overview's verdict also covers consumer groups and backups. */
 function health({ nodes, partitions, founding_id: foundingId }) {
   const inState = (state) => nodes.filter((node) => node.state === state).map((node) => node.id);
   const [down, suspect] = [inState("down"), inState("suspect")];
@@ -63,7 +64,7 @@ function health({ nodes, partitions, founding_id: foundingId }) {
   if (down.length) return badge("warn", `${plural(down.length, "node")} down`);
   if (suspect.length) return badge("warn", `${plural(suspect.length, "node")} suspect`);
   if (nodes.some((node) => node.yields || node.damaged?.length)) return badge("warn", "Degraded");
-  return partitions.length || foundingId ? badge("ok", "Healthy") : badge("muted", "Starting");
+  return partitions.length || foundingId ? badge("ok", `${plural(nodes.length, "node")} up`) : badge("muted", "Starting");
 }
 
 function connectionNotice({ state, node, home, lostSince }) {

@@ -2,7 +2,7 @@
 
 import { ApiError, authenticate, get } from "./api.js";
 import { currentBase, learnMembers, tryHome } from "./connection.js";
-import { poll } from "./poll.js";
+import { poll, sleep } from "./poll.js";
 
 const TOKEN_KEY = "allsource.token";
 const STATUS_MS = 2000;
@@ -14,12 +14,18 @@ const updates = new EventTarget();
 const colors = new Map();
 let identity = null;
 let status = null;
+let isTokenOptional = false;
 let polling = new AbortController();
 let onChange = () => {};
 
 /** The response to `GET /v1/me`; null while nobody is signed in. */
 export function me() {
   return identity;
+}
+
+/** Whether the cluster accepted requests without a token when the last session ended. */
+export function allowsAnonymous() {
+  return isTokenOptional;
 }
 
 /** Whether this tab has an access token. */
@@ -68,7 +74,7 @@ export async function start(callback) {
     await begin(sessionStorage.getItem(TOKEN_KEY));
   } catch (error) {
     if (error.status !== 401) throw error;
-    end();
+    await end();
   }
 }
 
@@ -87,10 +93,9 @@ export async function signIn(token) {
 
 /** Forget the token. The session continues anonymously if the cluster allows that. */
 export async function signOut() {
-  const allowsAnonymous = identity.auth_mode !== "required";
+  const isRequired = identity?.auth_mode === "required";
   sessionStorage.removeItem(TOKEN_KEY);
-  if (allowsAnonymous) await begin(null).catch(end);
-  else end();
+  await (isRequired ? end() : begin(null).catch(end));
 }
 
 async function begin(token) {
@@ -102,18 +107,19 @@ async function begin(token) {
   authenticate(token, checkIdentity);
   polling.abort();
   const { signal } = (polling = new AbortController());
-  const later = (fn, ms) => setTimeout(() => poll(fn, ms, signal), ms);
+  const later = (fn, ms) => sleep(ms, signal).then(() => poll(fn, ms, signal));
   later(() => fetchStatus(signal), STATUS_MS);
   later(tryHome, STATUS_MS);
   later(checkIdentity, GRANTS_MS);
   onChange();
 }
 
-function end() {
+async function end() {
   const reason = hasToken() ? "Your access token is no longer valid. Sign in again to continue." : undefined;
   polling.abort();
   sessionStorage.removeItem(TOKEN_KEY);
   authenticate(null, () => {});
+  isTokenOptional = Boolean(reason) && (await get("/v1/me", null, { timeoutMs: STATUS_TIMEOUT_MS }).then(Boolean, () => false));
   identity = status = null;
   onChange(reason);
 }
@@ -137,7 +143,7 @@ async function checkIdentity() {
     identity = found;
     onChange();
   } catch (error) {
-    if (error.status === 401) end();
+    if (error.status === 401) await end();
   } finally {
     isChecking = false;
   }

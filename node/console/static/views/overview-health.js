@@ -8,13 +8,25 @@
  * @property {"bad"|"warn"|"info"} level "bad" means that some appends fail now.
  * @property {string} title What is wrong, without a full stop.
  * @property {{text: string, command?: string}[]} steps What it means, and what to do.
+ * @property {boolean} [isLastResort] Whether the steps can lose data, and so stay hidden until the user asks.
+ *
+ * @typedef {object} Checks
+ * @property {object[]} groups The consumer groups, as GET /v1/groups lists them.
+ * @property {?number} [backupAgeMs] The age of the newest backup; null if there is none, undefined if unknown.
+ * @property {Set<string>} pending The parts that are still loading.
+ * @property {Set<string>} unchecked The parts that the user may not see in full, or that did not load.
  */
 
-import { count, plural } from "../lib/format.js";
+import { count, duration, plural } from "../lib/format.js";
 import { listed, ranges } from "../lib/words.js";
 
 /** The lag, over all partitions, above which a node reports that it is still catching up. */
 export const LAG_MAX = 1000;
+
+/** The thresholds of the alerts AllsourceConsumerGroupLagging and AllsourceBackupOld. */
+const GROUP_LAG_MAX = 10_000;
+const BACKUP_AGE_MS_MAX = 26 * 3_600_000;
+const GROUP_WARNINGS_MAX = 5;
 
 const STATUS = "allsource cluster status";
 const LEVELS = ["bad", "warn", "info"];
@@ -56,18 +68,22 @@ export function lagOf(node, partitions) {
 }
 
 /** @returns {Warning[]} Worst first. */
-export function warningsOf(cluster, partitions) {
-  const checks = [leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, suspension, holds, moves];
-  return checks
-    .flatMap((check) => check(cluster, partitions))
+export function warningsOf(cluster, partitions, checks) {
+  const rules = [
+    leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, suspension, holds,
+    consumerGroups, backups, moves, lastResort,
+  ];
+  return rules
+    .flatMap((rule) => rule(cluster, partitions, checks))
     .sort((a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level));
 }
 
 /**
- * The cluster's health: one sentence, and a second about the failures that it can still survive.
- * @returns {{level: "ok"|"warn"|"bad", sentence: string, margin: string}}
+ * The cluster's health: one sentence, and a second about the failures that it can still survive. It says
+ * "Healthy" only if every check has run and none has a warning.
+ * @returns {{level: "ok"|"info"|"warn"|"bad", sentence: string, margin: string}}
  */
-export function healthOf(cluster, partitions, warnings) {
+export function healthOf(cluster, partitions, warnings, { pending, unchecked }) {
   const all = partitions.length === 1 ? "the partition accepts" : `all ${count(partitions.length)} partitions accept`;
   const stopped = partitions.filter((one) => one.leader === null || isFull(one, cluster)).length;
   if (stopped > 0) {
@@ -78,7 +94,7 @@ export function healthOf(cluster, partitions, warnings) {
     const down = cluster.nodes.filter((node) => node.state === "down").map((node) => node.id);
     return { level: "bad", sentence: `${which}${down.length ? `: ${are(down)} down` : ""}.`, margin: "" };
   }
-  const margin = marginOf(cluster, partitions);
+  const margin = marginOf(cluster, partitions) + (unchecked.size ? ` Not checked: ${listed([...unchecked].sort())}.` : "");
   const down = cluster.nodes.filter(isLost).map((node) => node.id);
   if (down.length) return { level: "warn", sentence: `${are(down)} down, but ${all} writes.`, margin };
   const problems = warnings.filter((one) => one.level !== "info").length;
@@ -87,7 +103,8 @@ export function healthOf(cluster, partitions, warnings) {
     return { level: "warn", sentence, margin };
   }
   const up = cluster.nodes.filter((node) => node.state === "up").length;
-  return { level: "ok", sentence: `Healthy: ${plural(up, "node")} ${up === 1 ? "is" : "are"} up, and ${all} writes.`, margin };
+  const sentence = `${plural(up, "node")} ${up === 1 ? "is" : "are"} up, and ${all} writes.`;
+  return pending.size || unchecked.size ? { level: "info", sentence, margin } : { level: "ok", sentence: `Healthy: ${sentence}`, margin };
 }
 
 function marginOf(cluster, partitions) {
@@ -101,18 +118,15 @@ function marginOf(cluster, partitions) {
 function leaderless(cluster, partitions) {
   const without = partitions.filter((one) => one.leader === null);
   const [electing, stuck] = [without.filter((one) => one.hasQuorum), without.filter((one) => !one.hasQuorum)];
+  const needed = new Set(stuck.flatMap((one) => one.replicas).filter(({ state }) => state === "down").map(({ node }) => node));
   return [
     stuck.length && {
       level: "bad",
       title: `No quorum for ${numbered(stuck)}`,
       steps: [
-        { text: "Appends and linearizable reads fail until a majority of the replicas is back.", command: STATUS },
-        {
-          text:
-            "If a majority is lost with its disks, restore a backup. The last resort, on a stopped node, " +
-            "can lose acknowledged events:",
-          command: `allsource unsafe-recover --id ${quoted(cluster.node)}`,
-        },
+        { text: "Appends and linearizable reads fail until a majority of the replicas is back." },
+        ...[...needed].sort().map((id) => ({ text: `Start ${id} again, or repair the network to it:`, command: startOf(id) })),
+        { text: "To follow their return:", command: `${STATUS} --watch` },
       ],
     },
     electing.length && {
@@ -126,6 +140,23 @@ function leaderless(cluster, partitions) {
       ],
     },
   ].filter(Boolean);
+}
+
+function lastResort(cluster, partitions) {
+  if (partitions.every((one) => one.hasQuorum || one.leader !== null)) return [];
+  return {
+    level: "info",
+    title: "Last resort, if the nodes and their disks are lost for good",
+    isLastResort: true,
+    steps: [
+      { text: "A node that still has its disk loses nothing when it starts again. Try that first." },
+      { text: "Otherwise restore a backup, which loses the events after it." },
+      {
+        text: "Or continue from one stopped node, which can lose acknowledged events. To preview that:",
+        command: `allsource unsafe-recover --id ${quoted(cluster.node)} --dry-run`,
+      },
+    ],
+  };
 }
 
 function fullDisks(cluster, partitions) {
@@ -151,7 +182,7 @@ function absentNodes(cluster, partitions) {
     .filter((node) => node.state === "down")
     .map((node) => {
       const id = quoted(node.id);
-      const start = `allsource node --id ${id}`;
+      const start = startOf(node.id);
       if (!isLost(node)) {
         return { level: "info", title: `${node.id} has not joined yet`, steps: [{ text: "Start it:", command: start }] };
       }
@@ -222,6 +253,36 @@ function holds(cluster) {
   }));
 }
 
+function consumerGroups(cluster, partitions, { groups }) {
+  const warnings = groups.flatMap(groupWarnings);
+  const rest = warnings.splice(GROUP_WARNINGS_MAX);
+  if (!rest.length) return warnings;
+  const steps = [{ text: "To list all groups:", command: "allsource groups list" }];
+  return [...warnings, { level: "warn", title: `Consumer groups have ${plural(rest.length, "more problem")}`, steps }];
+}
+
+function groupWarnings({ group, status, lag, parked, last_error: error }) {
+  const warning = (problem, text, verb) =>
+    ({ level: "warn", title: `Consumer group “${group}” ${problem}`, steps: [{ text, command: about(verb, group) }] });
+  const waiting = `${plural(lag, "event")} to handle`;
+  const progress =
+    status === "paused" ? lag > 0 && warning(`is paused with ${waiting}`, "To let it continue:", "resume")
+    : error ? warning("is stuck at an error", "Fix the handler, or skip the event. To see the error:", "show")
+    : status === "stopped" ? lag > 0 && warning(`has ${waiting} and no worker`, "Start a worker. To see its state:", "show")
+    : lag > GROUP_LAG_MAX && warning(`has ${waiting}`, "Check its workers, or start more. To see its state:", "show");
+  const deadLetters = parked > 0 && warning(`has ${plural(parked, "parked event")}`, "Fix the handler, then replay:", "replay");
+  return [progress, deadLetters].filter(Boolean);
+}
+
+function backups(cluster, partitions, { backupAgeMs: age }) {
+  if (age !== null && !(age > BACKUP_AGE_MS_MAX)) return [];
+  return {
+    level: "warn",
+    title: age === null ? "The cluster has no backup" : `The newest backup is ${duration(age)} old`,
+    steps: [{ text: "Replicas do not protect against a mistaken deletion. Run this daily:", command: "allsource backup DESTINATION" }],
+  };
+}
+
 function suspension(cluster) {
   if (!cluster.suspended_policies) return [];
   const text = "No policy deletes events, so the disk fills up. Review the policies, and resume them:";
@@ -256,6 +317,10 @@ function numbered(partitions) {
 
 function are(nodes) {
   return `${listed(nodes)} ${nodes.length === 1 ? "is" : "are"}`;
+}
+
+function startOf(node) {
+  return `allsource node --id ${quoted(node)}`;
 }
 
 function about(verb, group) {

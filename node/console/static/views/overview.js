@@ -11,6 +11,7 @@ import { href } from "../lib/router.js";
 import { can, cluster, nodeColor, onCluster } from "../lib/session.js";
 import { badge, card, copyButton, errorBox, icon, loading, nodeLabel, notice, page, table, update } from "../lib/ui.js";
 import { listed } from "../lib/words.js";
+import { followChecks } from "./overview-checks.js";
 import { healthOf, LAG_MAX, lagOf, partitionsOf, warningsOf } from "./overview-health.js";
 import { highest, latest, ofNode, total } from "./overview-traffic.js";
 
@@ -29,7 +30,7 @@ const line = (name, color, points) => ({ name, color: `var(--${color})`, points 
 const CHARTS = [
   {
     title: "Appends",
-    hint: "Per second, including moves of marks",
+    hint: "Per second",
     format: count,
     series: (history) => [
       line("appends", "accent", total(history, "appends_per_s")),
@@ -89,16 +90,21 @@ function render(root, params, signal) {
     card("Nodes", nodes),
     card({ title: "Partitions", hint: "By leader. A mark stands for each replica." }, owners, detail)));
 
-  let history = null;
+  let [history, checks] = [null, null];
   const draw = () => {
     const status = cluster();
     const partitions = partitionsOf(status, history?.lag);
-    const found = warningsOf(status, partitions);
-    update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, partitions, found)));
-    update(warnings, found.map(warningBox));
+    const found = warningsOf(status, partitions, checks);
+    update(health, healthSummary(connection().state === "lost" ? UNKNOWN_HEALTH : healthOf(status, partitions, found, checks)));
+    const isOpen = Boolean(warnings.querySelector("details[open]"));
+    update(warnings, found.map((warning) => warningBox(warning, isOpen)));
     update(nodes, nodeTable(status, partitions, history));
     drawOwners(owners, status, partitions);
   };
+  followChecks((newest) => {
+    checks = newest;
+    draw();
+  }, signal);
   onCluster(draw, signal);
   onConnection(draw, signal);
   followHistory((newest, error) => {
@@ -128,10 +134,12 @@ function incidentLink(incident) {
   ];
 }
 
-function warningBox({ level, title, steps }) {
+function warningBox({ level, title, steps, isLastResort }, isOpen) {
   const step = ({ text, command }) =>
     h("li", null, h("span", null, visible(text)), command && commandLine(command));
-  return notice(level, h("h2", null, visible(title)), h("ul", null, steps.map(step)));
+  const list = h("ul", null, steps.map(step));
+  if (isLastResort) return notice("muted", h("details", { open: isOpen }, h("summary", null, title), list));
+  return notice(level, h("h2", null, visible(title)), list);
 }
 
 function commandLine(command) {

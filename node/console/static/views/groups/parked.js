@@ -1,13 +1,14 @@
-/** A group's parked events (dead letters), a page at a time. */
+/** A group's parked events (dead letters), a page at a time, grouped by error. */
 
 import { h, name, visible } from "../../lib/dom.js";
-import { count } from "../../lib/format.js";
+import { count, plural, time } from "../../lib/format.js";
 import { go } from "../../lib/router.js";
 import { button, card, empty, loading, table, update } from "../../lib/ui.js";
 import { errorText, pager, streamLink } from "./parts.js";
 import { getGroup } from "./sampling.js";
 
-const PAGE_SIZE = 20;
+const PAGE_SIZE = 100;
+const ROWS_COLLAPSED = 5;
 /** A failed replay changes an event's error, but no count. */
 const STALE_MS = 10_000;
 const HINT = "Events on which the handler failed, and the later events of their streams. They wait for a replay.";
@@ -20,7 +21,16 @@ const HINT = "Events on which the handler failed, and the later events of their 
  */
 export function parkedEvents(id, after, controls, refresh, signal) {
   const body = h("div", null, loading());
+  const expanded = new Set();
   let shown = { key: null, time: 0 };
+
+  function draw() {
+    const { start, events, next_after: next } = shown;
+    update(body,
+      events.length ? eventTable(events, controls, expanded, draw) : empty("No parked events on this page"),
+      (start || next) && h("p", { class: "hint group-pager" }, `The counts cover the ${plural(events.length, "event")} on this page.`),
+      pager(start, next, turn));
+  }
 
   function turn(next) {
     after = next;
@@ -38,31 +48,43 @@ export function parkedEvents(id, after, controls, refresh, signal) {
     if (key === shown.key && performance.now() - shown.time < STALE_MS) return 0;
     const start = after;
     const found = await getGroup(id, "/parked", { after: start, limit: PAGE_SIZE, consistency }, signal);
-    shown = { key, time: performance.now() };
-    update(body,
-      found.events.length ? eventTable(found.events, controls) : empty("No parked events on this page"),
-      pager(start, found.next_after, turn));
-    return 3;
+    shown = { key, time: performance.now(), start, ...found };
+    draw();
+    return 2 + Math.ceil(found.events.length / group.partitions.length);
   }
 
   return { element: card({ title: "Parked events", hint: HINT }, body), load };
 }
 
-function eventTable(events, controls) {
-  const columns = [
-    "Event",
-    { label: "Type", class: "group-wide" },
-    { label: "Attempts", numeric: true, class: "group-wide" },
-    { label: "Error", class: "group-error-cell" },
-  ];
+/** The events as `[error, events]`, the most frequent error first. The last has null, for those that only wait. */
+function byError(events) {
+  const groups = Map.groupBy(events, (event) => (event.attempts ? event.error : null));
+  return [...groups].sort(([a, ofA], [b, ofB]) => (a === null) - (b === null) || ofB.length - ofA.length);
+}
+
+/** One table, so that the columns of all errors line up. `expanded` has the errors whose events are all shown. */
+function eventTable(events, controls, expanded, redraw) {
+  const columns = ["Event", { label: "Type", class: "group-wide" }, "Parked at", { label: "Attempts", numeric: true, class: "group-wide" }];
   if (controls.isAllowed) columns.push({ label: h("span", { class: "visually-hidden" }, "Actions"), class: "numeric" });
   const replay = ({ stream }) =>
     button("Replay…", () => controls.replay(stream), { "aria-label": `Replay stream ${visible(stream)}` });
-  return table(columns, events.map((event) => [
+  const row = (event) => [
     streamLink(event.stream, event.version),
     name(event.type),
+    h("time", { datetime: event.time }, time(event.time)),
     count(event.attempts),
-    event.attempts ? errorText(event.error) : h("span", { class: "muted" }, "Waits for an earlier event of its stream"),
     controls.isAllowed && event.attempts > 0 && replay(event),
-  ].slice(0, columns.length)));
+  ].slice(0, columns.length);
+  const heading = (error, { length }) => {
+    const toggle = () => {
+      if (!expanded.delete(error)) expanded.add(error);
+      redraw();
+    };
+    return h("tr", { class: "group-cause" }, h("th", { colspan: columns.length }, h("div", null,
+      h("strong", null, plural(length, "event")),
+      error === null ? h("span", null, "Behind an earlier parked event of the same stream") : errorText(error),
+      length > ROWS_COLLAPSED && button(expanded.has(error) ? "Show fewer" : "Show all", toggle))));
+  };
+  return table(columns, byError(events).flatMap(([error, ofError]) =>
+    [heading(error, ofError), ...ofError.slice(0, expanded.has(error) ? undefined : ROWS_COLLAPSED).map(row)]));
 }

@@ -32,7 +32,7 @@ export function getGroup(id, route, query, signal) {
  *   of each partition it has caused.
  * @returns {function()} Loads again at once, and linearizably, so that the result of a change is visible.
  */
-export function watch(load, signal) {
+export function watch(load, signal, pauseMsMin = PAUSE_MS_MIN) {
   let due = 0;
   let isRequested = false;
   poll(async () => {
@@ -40,7 +40,7 @@ export function watch(load, signal) {
     const consistency = isRequested ? "linearizable" : "local";
     isRequested = false;
     const reads = (await load(consistency)) * cluster()?.partitions.length;
-    due = performance.now() + Math.max(PAUSE_MS_MIN, reads * PAUSE_MS_PER_READ || 0);
+    due = performance.now() + Math.max(pauseMsMin, reads * PAUSE_MS_PER_READ || 0);
   }, TICK_MS, signal);
   return () => {
     isRequested = true;

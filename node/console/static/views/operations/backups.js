@@ -11,17 +11,23 @@ import { askMembers, failureBadge } from "./members.js";
 const POLL_MS = 15_000;
 const BACKUP_AGE = /^allsource_backup_age_seconds(?:\{.*\})? (\S+)$/m;
 
+/** The time of the newest backup that a node was told of, in Unix milliseconds; null if there is none. */
+export async function backupTimeOf(node, signal) {
+  const metrics = await (await request("GET", "/metrics", { node, signal })).text();
+  const ageS = Number(BACKUP_AGE.exec(metrics)?.[1]);
+  return Number.isNaN(ageS) ? null : Date.now() - ageS * 1000;
+}
+
 export function renderBackups(root, params, signal) {
   async function ask(node) {
-    const [metrics, checkpoints] = await Promise.all([
-      request("GET", "/metrics", { node, signal }).then((response) => response.text()),
+    const [backupAt, checkpoints] = await Promise.all([
+      backupTimeOf(node, signal),
       get("/v1/checkpoints", null, { node, signal }).then((found) => found.checkpoints, (error) => {
         if (error.code === "not_supported") return [];
         throw error;
       }),
     ]);
-    const ageS = Number(BACKUP_AGE.exec(metrics)?.[1]);
-    return { backupAt: Number.isNaN(ageS) ? null : Date.now() - ageS * 1000, checkpoints };
+    return { backupAt, checkpoints };
   }
 
   root.append(loading());

@@ -1,5 +1,5 @@
 /** Shows an event's data or metadata: JSON with its stored digits, escapes and keys, or bytes as a hex dump. */
-import { h, visible } from "../../lib/dom.js";
+import { h, nodes, visible } from "../../lib/dom.js";
 import { bytes } from "../../lib/format.js";
 import { button, copyButton } from "../../lib/ui.js";
 import { formatted } from "./json.js";
@@ -61,7 +61,7 @@ function stepwise(title, pieces, isBinary) {
     for (let shown = 0; !next.done && shown < STEP_CHARACTERS; next = remaining.next()) {
       const [kind, text] = next.value;
       const safe = text.replace(/[^\t\r\n]+/g, visible);
-      pre.append(kind === "layout" ? safe : h("span", { class: `json-${kind}` }, safe));
+      pre.append(...nodes([kind === "layout" ? safe : h("span", { class: `json-${kind}` }, safe)]));
       shown += text.length;
     }
     more.hidden = next.done;

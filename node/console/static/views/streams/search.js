@@ -12,6 +12,8 @@ import { pager, sourceLink } from "./links.js";
 
 const PAGE_STREAMS = 50;
 const TYPING_MS = 150;
+/** Sorts after the name of every system stream. */
+const AFTER_SYSTEM_STREAMS = "$\u{10ffff}";
 
 /** The link to the previous page, by the link to a page. The API lists streams in one direction only. */
 const previousPages = new Map();
@@ -45,8 +47,7 @@ export function renderSearch(root, params, signal) {
     if (!canReadAll(prefix)) return results.replaceChildren(notGranted(prefix));
     try {
       await sleep(delayMs, wanted);
-      const query = { prefix, after, limit: PAGE_STREAMS + 1 }; // one more shows whether there is a next page
-      const { streams } = await get("/v1/streams", query, { signal: wanted });
+      const streams = await listStreams(prefix, after, wanted);
       if (!wanted.aborted) results.replaceChildren(...listing(streams, prefix, after));
     } catch (error) {
       if (!wanted.aborted) results.replaceChildren(errorBox(error, () => search(after)));
@@ -58,7 +59,8 @@ export function renderSearch(root, params, signal) {
     results.querySelector("a")?.focus();
   };
   const append = can("append") && button("Append event", () => openAppend(input.value), { kind: "primary" });
-  root.append(page("Streams", { subtitle: "Find a stream by the beginning of its name.", actions: [follow, append] },
+  const system = canReadAll("$") && h("a", { class: "button quiet", href: href("/streams", { prefix: "$" }) }, "System streams");
+  root.append(page("Streams", { subtitle: "Find a stream by the beginning of its name.", actions: [system, follow, append] },
     h("div", { class: "toolbar stream-search" },
       h("form", { role: "search", onsubmit }, field("Prefix", input)),
       can("read") && opener()),
@@ -66,6 +68,14 @@ export function renderSearch(root, params, signal) {
     card(null, results)));
   if (matchMedia("(pointer: fine)").matches) input.focus();
   return search(params.get("after"));
+}
+
+/** A page of streams, and one more if there is a next page. System streams need a prefix that begins with `$`. */
+async function listStreams(prefix, after, signal) {
+  const list = async (start) => (await get("/v1/streams", { prefix, after: start, limit: PAGE_STREAMS + 1 }, { signal })).streams;
+  const streams = await list(after);
+  const firstSystem = prefix ? -1 : streams.findIndex(({ stream }) => stream.startsWith("$"));
+  return firstSystem < 0 ? streams : [...streams.slice(0, firstSystem), ...(await list(AFTER_SYSTEM_STREAMS))];
 }
 
 /** The forms that open a tag or a partition. */
@@ -93,7 +103,6 @@ function grantedLinks({ prefixes, names }) {
   const links = [
     ...(canReadAll("") ? [] : prefixes.map((prefix) => link("/streams", { prefix }, name(prefix), "*"))),
     ...(canReadAll("") ? [] : names.map((id) => link("/stream", { id }, name(id)))),
-    ...(canReadAll("") || !can("ops") ? [] : [link("/streams", { prefix: "$" }, "System streams")]),
     ...granted("read", "tags").names.map((id) => link("/tag", { id }, "Tag ", name(id))),
   ];
   return links.length > 0 && h("nav", { class: "actions granted", "aria-label": "Granted to you" }, h("span", { class: "hint" }, "Granted to you"), links);
@@ -104,7 +113,7 @@ function notGranted(prefix) {
     return empty("Your grants do not cover a search here", h("a", { href: href("/stream", { id: prefix }) }, "Open the stream ", name(prefix)));
   }
   if (!can("read") && !can("ops")) return empty("Your grants do not allow reading", "Ask an operator for the role read.");
-  return empty("Your grants do not cover a search here", "Choose one of the names that are granted to you.");
+  return empty("Your grants do not cover a search here", can("read") ? "Choose one of the names that are granted to you." : "You can list the system streams.");
 }
 
 function listing(found, prefix, after) {

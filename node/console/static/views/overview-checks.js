@@ -1,0 +1,57 @@
+/** Fetches what the overview judges besides the cluster's status: the consumer groups and the newest backup. */
+
+import { get } from "../lib/api.js";
+import { poll } from "../lib/poll.js";
+import { can, cluster, me } from "../lib/session.js";
+import { watch } from "./groups/sampling.js";
+import { backupTimeOf } from "./operations/backups.js";
+import { askMembers } from "./operations/members.js";
+
+const GROUPS_MS = 10_000;
+const BACKUP_MS = 15_000;
+
+/** Call `callback` with the `Checks` of `overview-health.js`: at once, and after each request until the signal aborts. */
+export function followChecks(callback, signal) {
+  const isOperator = me().unrestricted || can("ops");
+  const seesAllGroups = isOperator || can("consume", "*");
+  const checks = { groups: [], backupAgeMs: undefined, pending: new Set(), unchecked: new Set() };
+  const report = (part, isComplete) => {
+    if (signal.aborted || !cluster()) return;
+    checks.pending.delete(part);
+    checks.unchecked[isComplete ? "delete" : "add"](part);
+    callback(checks);
+  };
+
+  async function loadGroups(consistency) {
+    const groups = [];
+    let after = null;
+    try {
+      do {
+        const found = await get("/v1/groups", { after, consistency }, { signal });
+        groups.push(...found.groups);
+        after = found.next_after;
+      } while (after !== null);
+      checks.groups = groups;
+      report("consumer groups", seesAllGroups);
+    } catch (error) {
+      if (error.name !== "ApiError") throw error;
+      report("consumer groups", false);
+    }
+    return 2 * groups.length + 4;
+  }
+
+  /** A node that was down during a backup does not know of it, so the newest time of any node counts. */
+  async function loadBackup() {
+    const answers = (await askMembers((node) => backupTimeOf(node, signal))).filter((answer) => "value" in answer);
+    const newest = Math.max(0, ...answers.map(({ value }) => value ?? 0));
+    if (answers.length) checks.backupAgeMs = newest ? Date.now() - newest : null;
+    report("backups", answers.length > 0);
+  }
+
+  const seesGroups = seesAllGroups || can("consume");
+  checks[seesGroups ? "pending" : "unchecked"].add("consumer groups");
+  checks[isOperator ? "pending" : "unchecked"].add("backups");
+  callback(checks);
+  if (seesGroups) watch(loadGroups, signal, GROUPS_MS);
+  if (isOperator) poll(loadBackup, BACKUP_MS, signal);
+}
