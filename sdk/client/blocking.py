@@ -19,22 +19,27 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from allsource.client import arguments
-from allsource.client.client import DEFAULT_BACKOFF, Client
+from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.options import Backoff, Poison, Table
-from allsource.client.consuming.prefetch import PREFETCH_BYTES
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config import compat
-from allsource.storage.concurrency.forwarding import Blocking, blocking, constructor, iterating, wrapping
+from allsource.storage.concurrency.forwarding import (
+    Blocking,
+    blocking,
+    constructor,
+    iterating,
+    parameters_of,
+    wrapping,
+)
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.concurrency.threads import Starter, greenlet_starter, in_own_thread
 from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.subscriptions import EventSource, Span, Types
-from allsource.storage.subscriptions.subscription import Batch, OnDeleted, Start, Subscription
+from allsource.storage.model.subscriptions import EventSource, Span
+from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 _STALL_S_MIN = 3.0
 """A busy loop may run no callback for a moment, so a shorter timeout does not make it count as blocked."""
@@ -338,44 +343,13 @@ class BlockingClient(Blocking):
     subscribe = wrapping(Client.subscribe, BlockingSubscription)
     group = wrapping(Client.group, BlockingGroup)
 
-    def consumer(
-        self,
-        group: str,
-        *,
-        prefix: str | None = None,
-        types: Types = (),
-        not_types: Types = (),
-        start: Start = "beginning",
-        concurrency: int = 1,
-        batch: int = 0,
-        retry: Backoff = DEFAULT_BACKOFF,
-        poison: Poison = "stop",
-        table: Table | None = None,
-        on_deleted: OnDeleted = "skip",
-        notices: bool = False,
-        total_concurrency: int | None = None,
-        prefetch_bytes: int = PREFETCH_BYTES,
-    ) -> Callable[[_H], BlockingConsumer[_H]]:
+    @parameters_of(Client.consumer)
+    def consumer(self, *arguments: Any, **options: Any) -> Callable[[_H], BlockingConsumer[_H]]:
         """See `Client.consumer`. The handler is a plain function that runs in threads, for several
         partitions at once. A `table` requires the asynchronous client."""
-        if table is not None:
+        if options.get("table") is not None:
             raise InvalidRequest(
                 "a table cannot be shared by handlers in threads: use `Client` for this consumer"
             )
-        make = self._target.consumer(
-            group,
-            prefix=prefix,
-            types=types,
-            not_types=not_types,
-            start=start,
-            concurrency=concurrency,
-            batch=batch,
-            retry=retry,
-            poison=poison,
-            table=table,
-            on_deleted=on_deleted,
-            notices=notices,
-            total_concurrency=total_concurrency,
-            prefetch_bytes=prefetch_bytes,
-        )
+        make = self._target.consumer(*arguments, **options)
         return lambda handler: BlockingConsumer(self._thread, make(_in_a_thread(handler)), handler)

@@ -47,6 +47,18 @@ def wrapping(
     return _derived(method, wrapper, wrapper.__name__)
 
 
+def parameters_of(
+    method: Callable[Concatenate[Any, _P], object],
+) -> Callable[[Callable[..., _R]], Callable[Concatenate[Any, _P], _R]]:
+    """Decorates a method that passes `*arguments` and `**options` on to `method`, and adds to its work."""
+
+    def decorate(forward: Callable[..., _R]) -> Callable[..., _R]:
+        _copy_parameters(method, forward, signature(forward).return_annotation)
+        return forward
+
+    return decorate
+
+
 def constructor(init: Callable[Concatenate[_T, _P], None], doc: str) -> classmethod[_T, _P, _T]:
     """A class method `connect` that takes the arguments of `__init__` and returns a new instance."""
 
@@ -69,10 +81,15 @@ def _derived(
         return finish(self._thread, getattr(self._target, name)(*arguments, **options))
 
     # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would mock a coroutine function.
-    for attribute in ("__name__", "__qualname__", "__module__", "__doc__", "__kwdefaults__"):
+    for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
         setattr(forward, attribute, getattr(method, attribute))
+    _copy_parameters(method, forward, returns)
+    return forward
+
+
+def _copy_parameters(method: Callable[..., Any], forward: Callable[..., Any], returns: str) -> None:
     original = signature(method)
+    forward.__kwdefaults__ = method.__kwdefaults__
     vars(forward)["__signature__"] = original.replace(
         return_annotation=returns or original.return_annotation
     )
-    return forward

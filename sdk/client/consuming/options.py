@@ -53,18 +53,6 @@ class ReplayContext(Context):
     __slots__ = ()
 
 
-class Handler(Protocol):
-    """A handler of single events."""
-
-    def __call__(self, event: Event, context: Context, /) -> Awaitable[None]: ...
-
-
-class BatchHandler(Protocol):
-    """A handler of lists of events, for a consumer with `batch`."""
-
-    def __call__(self, events: list[Event], context: Context, /) -> Awaitable[None]: ...
-
-
 class Table(Protocol):
     """The interface that a consumer needs from a table."""
 

@@ -8,12 +8,14 @@ import msgpack
 import pytest
 
 from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.entry import GAP, Mark
 from allsource.storage.model.forced import forced
 from allsource.storage.model.history import (
     CONTINUED,
     FOUNDED,
     HISTORY_MAX,
+    ORIGIN,
     Fork,
     common_end,
     stamped,
@@ -101,3 +103,10 @@ def test_scavenging_merges_no_gaps_across_a_fork():
 def test_every_history_fits_into_a_token():
     largest = stamped(2**42 - 1, HISTORY_MAX)
     assert (largest, unstamped(largest)) == (2**63 - 1, (2**42 - 1, HISTORY_MAX))
+
+
+def test_an_append_result_that_a_program_rebuilds_keeps_its_history():
+    result = AppendResult(3, stamped(17, HISTORY_MAX), 1, 1, (), False)
+    rebuilt = AppendResult(*result)
+    assert (rebuilt.history, rebuilt.token) == (HISTORY_MAX, result.token)
+    assert result._replace(index=17).history == ORIGIN
