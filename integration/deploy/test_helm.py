@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -53,6 +55,15 @@ def test_settings_restart_the_pods_and_replicas_do_not() -> None:
     assert pod() == pod("replicas=5") != pod("config.suspicion_timeout=2s")
 
 
+def test_the_grace_period_covers_the_hook_but_does_not_delay_the_restart_of_a_hung_node() -> None:
+    objects = render(*INSECURE, "shutdown.waitSeconds=600", "shutdown.delaySeconds=0")
+    pod = objects["StatefulSet", "allsource"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    assert container["lifecycle"]["preStop"]["exec"]["command"][-2:] == ["600", "0"]
+    assert pod["terminationGracePeriodSeconds"] == 630
+    assert container["livenessProbe"]["terminationGracePeriodSeconds"] == 30
+
+
 def test_a_long_release_name_and_large_numbers_make_a_valid_config(tmp_path: Path) -> None:
     values = tmp_path / "values.yaml"  # Helm reads the numbers of a file as floats
     values.write_text("replicas: 15\nconfig: {limits: {queue_capacity: 2000000}}")
@@ -63,3 +74,26 @@ def test_a_long_release_name_and_large_numbers_make_a_valid_config(tmp_path: Pat
     assert "2000000" in run(
         sys.executable, "-m", "allsource", "config", "check", tmp_path / "allsource.yaml", env=env
     )
+
+
+@pytest.mark.parametrize(
+    ("responses", "seconds", "fails"),
+    [
+        ([200], 5, False),
+        ([404], 5, False),  # a node of 0.3
+        ([503, 503, 200], 7, False),
+        ([TimeoutError(), TimeoutError(), 503, TimeoutError(), 200], 9, False),
+        ([TimeoutError()] * 3, 8, False),
+        ([503, ConnectionRefusedError()], 1, False),
+        ([503] * 11, 15, True),
+    ],
+)
+def test_the_hook_waits_only_while_that_helps(responses: list, seconds: int, *, fails: bool) -> None:
+    """The hook may wait for 10 seconds, and then delays by 5. Its clock is simulated."""
+    hook: dict = {"__name__": "hook"}
+    exec((CHART / "files/pre_stop.py").read_text(), hook)  # an import would leave bytecode in the chart
+    slept: list[float] = []
+    hook["time"] = SimpleNamespace(sleep=slept.append, monotonic=lambda: sum(slept))
+    hook["ask"] = Mock(side_effect=responses)
+    failure = hook["main"]("HTTP", "127.0.0.1", 10, 5)
+    assert (hook["ask"].call_count, sum(slept), bool(failure)) == (len(responses), seconds, fails)

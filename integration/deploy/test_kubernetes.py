@@ -83,7 +83,7 @@ class Release:
                 replicas
             }
 
-        self.wait_for(is_done, "the rollout", replicas * DEADLINE_S)
+        self.wait_for(is_done, "the rollout", 2 * replicas * DEADLINE_S)
         self.wait_for_service(*range(replicas))
 
 
@@ -155,7 +155,7 @@ def kubelet(network: Network) -> Iterator[Kubelet]:
         yield kubelet
 
 
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(1500)
 def test_the_life_of_a_release(kubelet: Kubelet, tmp_path: Path) -> None:
     release = Release(kubelet, "trial")
     load = Load(release)

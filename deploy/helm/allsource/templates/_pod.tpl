@@ -77,10 +77,13 @@ spec:
         {{- include "allsource.probe" (list . "/health/live") | nindent 8 }}
         periodSeconds: 2
         failureThreshold: {{ div .Values.startupSeconds 2 }}
+        terminationGracePeriodSeconds: 30
       livenessProbe:
         {{- include "allsource.probe" (list . "/health/live") | nindent 8 }}
         periodSeconds: 10
         failureThreshold: 6
+        # A node that hangs ignores SIGTERM, and would otherwise get the pod's long grace period.
+        terminationGracePeriodSeconds: 30
       # A partition without a quorum must not take the pods that serve the others out of the Service.
       readinessProbe:
         {{- include "allsource.probe" (list . "/health/ready?partial=true") | nindent 8 }}
