@@ -42,9 +42,9 @@ def check_blob(blob: bytes, *, events_max: int, event_bytes_max: int) -> tuple[i
     return checked.count, checked.first_id
 
 
-def same_content(blob: bytes, other: bytes) -> bool:
+def same_content(one: bytes, other: bytes) -> bool:
     """Whether two blobs hold the same events."""
-    return blob == other or _unpack(blob) == _unpack(other)
+    return one == other or _unpack(one) == _unpack(other)
 
 
 def blob_ids(blob: bytes) -> Sequence[bytes]:
