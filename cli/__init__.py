@@ -27,6 +27,7 @@ tracebacks are hidden by default.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -45,6 +46,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         status = run(arguments)
     except KeyboardInterrupt:  # while the first modules were still being imported
         status = 130
+    if arguments is None:  # the process ends; collecting its modules would add a fifth to a short command
+        gc.freeze()
     raise SystemExit(status)
 
 
