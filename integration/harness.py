@@ -37,6 +37,9 @@ PATIENCE_S = 90.0
 DEADLINE_S = 2 * PATIENCE_S
 """The deadline of every request. A request that waits for it fails the test, however fast the machine is.
 Any other request finishes in time, however busy the machine is."""
+CROWDED_SUSPICION = "10s"
+"""The suspicion timeout for a large cluster that has no faults. When eight nodes share a busy machine, one
+of them is always late for the default, so the leaders never settle."""
 
 Answer = tuple[int, Any]
 """The status and the JSON body of a response."""
@@ -170,6 +173,7 @@ async def faults(cluster: ClusterProcess, history: History) -> list[Fault]:
 
 __all__ = [
     "CLIENT_SECRET",
+    "CROWDED_SUSPICION",
     "DEADLINE_S",
     "PATIENCE_S",
     "Clusters",

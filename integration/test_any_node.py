@@ -9,7 +9,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
-from integration.harness import Clusters, append_body, ask, wait_for
+from integration.harness import CROWDED_SUSPICION, Clusters, append_body, ask, wait_for
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ async def one(clusters: Clusters) -> ClusterProcess:
     [(1, [32]), (2, [16, 16]), (4, [8] * 4), pytest.param(8, [4] * 8, marks=pytest.mark.alone)],
 )
 async def test_leaders_are_spread_evenly(clusters: Clusters, nodes: int, each: list[int]) -> None:
-    cluster = await clusters.start(nodes)
+    cluster = await clusters.start(nodes, suspicion_timeout=CROWDED_SUSPICION)
     for node_id in cluster.ids:
 
         async def sees_them(node_id: str = node_id) -> bool:

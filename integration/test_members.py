@@ -15,7 +15,16 @@ from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
 from allsource.cli.members.api import ClusterApi
 from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_LEFT
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, shell, written_to
+from integration.harness import (
+    CLIENT_SECRET,
+    CROWDED_SUSPICION,
+    PATIENCE_S,
+    Clusters,
+    end,
+    faults,
+    shell,
+    written_to,
+)
 from tests.support.cluster_files import file_of, founded
 from tests.support.command_line import launched
 
@@ -65,7 +74,7 @@ async def test_two_nodes_join_three_under_writers(clusters: Clusters) -> None:
 @pytest.mark.alone
 async def test_one_node_grows_to_eight_and_shrinks_to_three(clusters: Clusters) -> None:
     """The cluster keeps its data, and writers run throughout."""
-    cluster = await founded(clusters, 8, 1)
+    cluster = await founded(clusters, 8, 1, suspicion_timeout=CROWDED_SUSPICION)
     async with written_to(cluster, SEED) as writers:
         for size in (3, 8, 4, 3):
             wanted, present = cluster.ids[:size], cluster.present
