@@ -54,13 +54,13 @@ TOKENS = """
   --warn: light-dark(#8a5600, #f0b84d);
   --bad: light-dark(#b9252f, #ff8f8a);
   --node-0: light-dark(#0072b2, #4aa3e8);
-  --node-1: light-dark(#c47f00, #e9a825);
+  --node-1: light-dark(#b45fc9, #e2b0f2);
   --node-2: light-dark(#009670, #2fc39b);
-  --node-3: light-dark(#c0659a, #dd8fbb);
+  --node-3: light-dark(#3f4652, #b4bac5);
   --node-4: light-dark(#3b9bd1, #a5dcfa);
-  --node-5: light-dark(#c24e00, #f07a35);
-  --node-6: light-dark(#857c00, #ece36a);
-  --node-7: light-dark(#3f4652, #b4bac5);
+  --node-5: light-dark(#5a35b8, #9478f0);
+  --node-6: light-dark(#559413, #a8e06c);
+  --node-7: light-dark(#005c63, #1a9aa6);
   --sans: system-ui, -apple-system, "Segoe UI", Roboto, "Helvetica Neue", Arial, sans-serif;
   --mono: ui-monospace, "SF Mono", "Cascadia Mono", Menlo, Consolas, "DejaVu Sans Mono", monospace;
 """
