@@ -19,28 +19,32 @@ FIRST = {
     "deletion-no-window": 8,
     "names-of-survivors": 15,
     "names-recovered": 14,
-    "names-upgraded": 13,
-    "node-conflicts-settle": 137,
-    "node-marks-settle": 30,
-    "node-never-in-doubt": 30,
-    "node-rejects-at-once": 11,
-    "recovered-map-too-old": 56,
+    "names-upgraded": 39,
+    "node-conflicts-settle": 177,
+    "node-marks-settle": 219,
+    "node-never-in-doubt": 38,
+    "node-rejects-at-once": 24,
+    "recovered-map-too-old": 64,
     "rule-1-sole-voter": 23,
+    "rule-13-blind-to-syncs": 5,
     "rule-13-no-back-off": 58,
-    "rule-14-before-noop": 37,
+    "rule-14-before-noop": 42,
     "rule-14-no-round": 8,
     "rule-18-dropped-by-the-map": 4,
-    "rule-2-index-alone": 7,
+    "rule-2-index-alone": 19,
     "rule-2-kept-acknowledgements": 18,
     "rule-20-by-the-clock": 13,
     "rule-35-reads-only": 7,
-    "rule-39-votes-as-old": 8,
-    "rule-7-no-joint": 4,
-    "rule-7-two-at-once": 15,
+    "rule-39-only-known-voters": 22,
+    "rule-39-votes-as-old": 10,
+    "rule-7-guests-count": 5,
+    "rule-7-no-joint": 7,
+    "rule-7-two-at-once": 67,
     "rule-8-when-committed": 5,
-    "vote-for-old-logs": 4,
+    "vote-for-old-logs": 6,
 }
-"""The first seed to try, for mutants that survive many seeds from 0. This saves the suite two minutes."""
+"""A seed that detects the mutant, for those that survive many seeds from 0. A change of the schedules
+moves these seeds, and the search gets slow. `pytest -rP` then shows the new ones."""
 
 
 @pytest.mark.parametrize("name", MUTANTS)
@@ -48,6 +52,7 @@ def test_a_mutant_is_detected(name: str) -> None:
     first = FIRST.get(name, 0)
     failure = first_failure(range(first, first + SEEDS_MAX), name)
     assert failure is not None, f"{MUTANTS[name].what}, and {SEEDS_MAX} schedules held"
+    print(f"first tried seed {first}, detected by seed {failure.seed}")
     assert not any(error in failure.complaint for error in ("AttributeError", "TypeError", "NameError")), (
         f"the mutant does not fit the code any more, and shows nothing: {failure.complaint}"
     )
