@@ -31,9 +31,8 @@ PACKAGES = ("cli", "cluster", "config", "node", "sdk", "storage")
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
-    if not name.startswith(("ALLSOURCE", "GIT_")) and name not in ("PYTHONPATH", "PYTHONPYCACHEPREFIX")
+    if not name.startswith(("ALLSOURCE", "GIT_")) and name != "PYTHONPATH"
 } | {"PYTHON": sys.executable}
-"""Without a cache prefix, all installations share the bytecode of their linked dependencies."""
 
 
 def run(*command: str | Path, cwd: Path, status: int = 0) -> subprocess.CompletedProcess[str]:
@@ -75,7 +74,7 @@ class Installation:
         self._link("setuptools")  # in place of pip's isolated build, which would download it
         tools = list(self.packages.iterdir())
         pip = (sys.executable, "-m", "pip", "--python", prefix / "bin/python")
-        options = ("--no-deps", "--no-index", "--no-build-isolation")
+        options = ("--no-deps", "--no-index", "--no-build-isolation", "--no-compile")
         run(*pip, "install", *options, requirement, cwd=self.directory)
         for link in tools:
             link.unlink()
