@@ -72,7 +72,7 @@ async def test_a_snapshot_is_taken_only_once_per_version(orders: Typed[OrderEven
     await sums.take("s")
     assert now.last is not None
     with pytest.raises(WrongExpectedVersion):
-        await sums._save("s", now.loaded, now.last, now.found.number)
+        await sums._save("s", now.loaded, now.last, now.snapshot.number)
 
 
 async def test_a_snapshot_that_cannot_be_read_costs_only_time(
