@@ -68,12 +68,15 @@ async def test_an_interrupted_drill_leaves_nothing(
         stderr=subprocess.PIPE, stdout=subprocess.PIPE, env={**os.environ, "TMPDIR": str(place)},
     )  # fmt: skip
     assert drill.stderr is not None
-    async with asyncio.timeout(PATIENCE_S):
-        while b"round 1/" not in (line := await drill.stderr.readline()):
-            assert line, "the drill ended by itself"
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            while b"round 1/" not in (line := await drill.stderr.readline()):
+                assert line, "the drill ended by itself"
         assert len(await _drilled(server)) == 3
-        drill.send_signal(number)
-        out, err = await drill.communicate()
+    finally:  # a drill that is left running would also fail the next tests
+        if drill.returncode is None:
+            drill.send_signal(number)
+        out, err = await asyncio.wait_for(drill.communicate(), PATIENCE_S)
     assert (drill.returncode, out) == (130, b""), err
     assert b"Traceback" not in err
     assert await _drilled(server) == []
