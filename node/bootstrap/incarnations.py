@@ -74,9 +74,10 @@ class IncarnationCheck:
         with ending_on_failure(self._log):
             try:
                 self._bootstrap.remember(peer, start)
+            except DiskFull as full:
+                return ProtocolError("disk_full", f"cannot record the peer's new start: {full.message}")
             except Unavailable as error:
-                code = "disk_full" if isinstance(error, DiskFull) else "unavailable"
-                return ProtocolError(code, f"cannot record the peer's new start: {error.message}")
+                return ProtocolError("unavailable", f"cannot record the peer's new start: {error.message}")
         return None
 
     def peer_accepted(self, peer: str) -> bool:
