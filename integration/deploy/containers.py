@@ -209,7 +209,7 @@ class Container:
         env = {**IMAGE.env, **self.spec.env, "PATH": IMAGE.env["PATH"] + ":/tools"}
         env |= {name: os.environ[name] for name in ("PYTHONPYCACHEPREFIX",) if name in os.environ}
         user = [f"--reuid={self.spec.uid}", f"--regid={self.spec.gid}", "--clear-groups"]
-        limits = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all"]
+        limits = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--pdeathsig=keep"]
         variables = [f"{name}={value}" for name, value in env.items()]
         return ["setpriv", *user, *limits, "env", "-i", f"--chdir={IMAGE.directory}", *variables, *command]
 
