@@ -14,15 +14,15 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
-from opentelemetry import trace
-from opentelemetry.trace import Link, Span, SpanKind, Tracer, TracerProvider
 
 from allsource.storage.model.answers import AppendResult, ScavengeResult
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 from allsource.storage.model.events import Event
 
 try:
+    from opentelemetry import trace
     from opentelemetry.context import Context
+    from opentelemetry.trace import Link, Span, SpanKind, Tracer, TracerProvider
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError as error:
     raise ImportError("traces need OpenTelemetry: pip install opentelemetry-api") from error
