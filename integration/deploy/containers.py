@@ -17,7 +17,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -214,13 +214,15 @@ class Container:
         return ["setpriv", *user, *limits, "env", "-i", f"--chdir={IMAGE.directory}", *variables, *command]
 
     def init(self) -> int:
-        """The id of the container's pid 1, as this process sees it."""
+        """The id of the container's pid 1, as this process sees it. Raises `OSError` if it has exited."""
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
-        wait_for(children.read_text, "the container's first process")
-        return int(children.read_text())
+        wait_for(lambda: self.status() is not None or children.read_text(), "the container's first process")
+        if pid := children.read_text():
+            return int(pid)
+        raise ProcessLookupError("the container has exited")
 
     def exec(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Like `docker exec` and `kubectl exec`."""
+        """Like `docker exec` and `kubectl exec`. Raises `OSError` if the container has exited."""
         pid = self.init()
         program = Path(f"/proc/{pid}/comm")
         wait_for(lambda: program.read_text().strip() == Path(self.spec.command[0]).name, "the entry point")
@@ -237,7 +239,11 @@ class Container:
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Signal pid 1, and return the exit status."""
         if self.status() is None:
-            os.kill(self.init(), number)
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has just exited by itself
+                os.kill(self.init(), number)
+        return self.wait()
+
+    def wait(self) -> int:
         return self._process.wait(60)
 
     def log(self) -> str:

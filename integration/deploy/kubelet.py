@@ -24,6 +24,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from allsource.node.replica.exit import EXIT_LEFT
 from integration.deploy.containers import IMAGE, Container, Network, Spec
 from integration.deploy.control_plane import ControlPlane
 from integration.deploy.tools import wait_for
@@ -208,14 +209,23 @@ class Pod:
         if self.container is None or self.container.status() is not None:
             return
         self.hook_began = time.monotonic()
-        if "lifecycle" in self._main:
-            hook = self.exec(*self._main["lifecycle"]["preStop"]["exec"]["command"])
-            assert hook.returncode == 0 or self.container.status() is not None, hook.stderr
+        if "lifecycle" in self._main and (failure := self._run_hook()):
+            print(f"the hook of {self.name} failed: {failure}")
+            # Only a removed node exits by itself, which also ends its hook.
+            assert self.container.wait() == EXIT_LEFT
         hook_s = time.monotonic() - self.hook_began
         others = [pod for pod in self._kubelet.pods.values() if pod.namespace == self.namespace]
         down = [pod.name for pod in others if pod is not self and not pod.passes("liveness")]
         self._kubelet.stops.append(Stop(self.name, hook_s, down, self.container.stop()))
         self._network.disconnect(self.container)
+
+    def _run_hook(self) -> str | None:
+        """Run the preStop hook, and return its failure."""
+        try:
+            hook = self.exec(*self._main["lifecycle"]["preStop"]["exec"]["command"])
+        except OSError as error:
+            return repr(error)
+        return f"status {hook.returncode}: {hook.stderr}" if hook.returncode else None
 
     def _report(self, *, is_ready: bool) -> None:
         assert self.container is not None
