@@ -219,7 +219,7 @@ class Archive:
         """What the store keeps of removed segments, and would keep if these were removed too."""
         retained = self.store.retained(SEGMENTS, removing)
         return retained._replace(
-            versions=[one for one in retained.versions if _SEGMENT.fullmatch(one.name)]
+            versions=[version for version in retained.versions if _SEGMENT.fullmatch(version.name)]
         )
 
     def purge_versions(self) -> int:

@@ -205,27 +205,27 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
     ids = archive.complete(wanted)
     with showing("verified", "positions") as line:
         findings = archive.verify([wanted] if wanted else ids, line.passed)
-    intact = [backup_id for backup_id, found in findings.items() if not any(found)]
+    intact = [backup_id for backup_id, result in findings.items() if not any(result)]
     for backup_id in intact[-1:]:  # it may have been read from temporary copies
         _warn_of_archived(f"backup {backup_id}", archive.archived(archive.manifest(backup_id).segments()))
     for backup_id in archive.lost() if wanted is None else ():
         findings[backup_id] = Findings([f"{BACKUPS}/{backup_id}.json is missing"], [])
     is_intact = len(intact) == len(findings)
     if as_json:
-        backups = [{"id": backup_id, **found._asdict()} for backup_id, found in findings.items()]
+        backups = [{"id": backup_id, **result._asdict()} for backup_id, result in findings.items()]
         echo_json({"ok": is_intact, "backups": backups})
     else:
-        for backup_id, found in findings.items():
-            say(f"backup {backup_id} is {_verdict(found)}")
+        for backup_id, backup_findings in findings.items():
+            say(f"backup {backup_id} is {_verdict(backup_findings)}")
     return int(not is_intact)
 
 
-def _verdict(found: Findings) -> str:
-    unread = [f"{pluralize(len(found.archived), 'archived file')} cannot be read now"] * bool(
-        found.archived
+def _verdict(findings: Findings) -> str:
+    unread = [f"{pluralize(len(findings.archived), 'archived file')} cannot be read now"] * bool(
+        findings.archived
     )
-    if found.faults:
-        return f"damaged: {'; '.join(found.faults + unread)}"
+    if findings.faults:
+        return f"damaged: {'; '.join(findings.faults + unread)}"
     return f"not verified: {unread[0]}" if unread else "intact"
 
 

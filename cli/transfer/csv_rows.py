@@ -67,7 +67,7 @@ def _past_blanks(blocks: Iterator[bytes]) -> bytearray:
     buffer, blanks = bytearray(), 0
     for block in blocks:
         buffer += block
-        blanks = found.end() if (found := _BLANK.match(buffer, blanks)) else blanks
+        blanks = blank.end() if (blank := _BLANK.match(buffer, blanks)) else blanks
         if not codecs.BOM_UTF8.startswith(buffer[blanks:]) or len(buffer) >= _HEADER_BYTES_MAX:
             break
     return buffer
@@ -77,8 +77,8 @@ def _first_lines(buffer: bytearray, blocks: Iterator[bytes]) -> Iterator[bytes]:
     """The lines among which the header is searched. Adds a block to the buffer only if a line needs it."""
     begin = searched = 0
     while searched < _HEADER_BYTES_MAX:
-        if found := _LINE_BREAK.search(buffer, searched, _HEADER_BYTES_MAX):
-            searched = found.end()
+        if line_break := _LINE_BREAK.search(buffer, searched, _HEADER_BYTES_MAX):
+            searched = line_break.end()
             if not buffer.endswith(b"\r\n", 0, searched):  # the carriage return has ended that line
                 yield bytes(buffer[begin:searched])
             begin = searched

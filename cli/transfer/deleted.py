@@ -43,15 +43,15 @@ class _Content(NamedTuple):
     ids: dict[bytes, int | None]
     """The ids of its events, each with the event's digest, and their possible copy keys."""
 
-    def has_original(self, one: Stored, *, may_be_reused: bool) -> bool:
+    def has_original(self, incoming: Stored, *, may_be_reused: bool) -> bool:
         """Whether it has this event under its own id. A deleted event's id may belong to another one."""
-        if one.event.id not in self.ids:
+        if incoming.event.id not in self.ids:
             return False
-        digests = {self.ids[one.event.id], _digest(one.event)}
+        digests = {self.ids[incoming.event.id], _digest(incoming.event)}
         return not may_be_reused or None in digests or len(digests) == 1
 
-    def has_copy(self, one: Stored) -> bool:
-        return copy_key(one.stream, one.event.id) in self.ids
+    def has_copy(self, incoming: Stored) -> bool:
+        return copy_key(incoming.stream, incoming.event.id) in self.ids
 
 
 class DeletedEvents:
@@ -117,7 +117,9 @@ class DeletedEvents:
                 )
             self._is_denied = True
             return
-        self._states |= {one.stream: one.state for one in records if one.state.first_version > 1}
+        self._states |= {
+            record.stream: record.state for record in records if record.state.first_version > 1
+        }
 
     def removed(self, removal: Removal) -> None:
         """The input itself deletes events, so their absence is expected."""
@@ -132,14 +134,14 @@ class DeletedEvents:
         if not (self._states or self._renumbered):
             return events
         numbers: dict[str, list[int]] = {}
-        for number, one in enumerate(events):
-            if one.stream in self._states or one.stream in self._renumbered:
-                numbers.setdefault(one.stream, []).append(number)
+        for number, incoming in enumerate(events):
+            if incoming.stream in self._states or incoming.stream in self._renumbered:
+                numbers.setdefault(incoming.stream, []).append(number)
         left: list[Stored | None] = list(events)
         for own in numbers.values():
             for number, outcome in zip(own, await self._sorted([events[at] for at in own]), strict=True):
                 left[number] = outcome
-        return [one for one in left if one is not None]
+        return [kept for kept in left if kept is not None]
 
     async def _sorted(self, events: list[Stored]) -> Sequence[Stored | None]:
         """What to append for each of these events of one stream."""
@@ -150,12 +152,14 @@ class DeletedEvents:
             return events
         content = await self._content(stream)
         are_original = [
-            content.has_original(one, may_be_reused=self._by_version and one.version < state.first_version)
-            for one in events
+            content.has_original(
+                candidate, may_be_reused=self._by_version and candidate.version < state.first_version
+            )
+            for candidate in events
         ]
         are_present = [
-            is_original or content.has_copy(one)
-            for one, is_original in zip(events, are_original, strict=True)
+            is_original or content.has_copy(candidate)
+            for candidate, is_original in zip(events, are_original, strict=True)
         ]
         last_present = max((at for at, is_present in enumerate(are_present) if is_present), default=-1)
         has_copies = self._by_version and are_present != are_original
@@ -163,15 +167,17 @@ class DeletedEvents:
             self.ends.setdefault(stream, content.version)
             self._renumbered.add(stream)
         outcomes: list[Stored | None] = []
-        for at, one in enumerate(events):
-            outcome: Stored | None = one
-            if are_present[at] and (stream in self.ends or one.version < state.first_version):
+        for at, incoming in enumerate(events):
+            outcome: Stored | None = incoming
+            if are_present[at] and (stream in self.ends or incoming.version < state.first_version):
                 self.present += 1
                 outcome = None
-            elif not one.copy_id and await self._is_deleted(one, state, precedes_present=at < last_present):
-                outcome = self._copy_or_skip(one, state)
+            elif not incoming.copy_id and await self._is_deleted(
+                incoming, state, precedes_present=at < last_present
+            ):
+                outcome = self._copy_or_skip(incoming, state)
             elif stream in self.missing and content.version == state.deleted_at and not self._skip_deleted:
-                raise at_line(one.place, _would_reopen(stream))
+                raise at_line(incoming.place, _would_reopen(stream))
             outcomes.append(outcome)
         return outcomes
 
@@ -186,27 +192,27 @@ class DeletedEvents:
             self._contents.put(stream, content)
         return content
 
-    async def _is_deleted(self, one: Stored, state: DeletionState, *, precedes_present: bool) -> bool:
+    async def _is_deleted(self, incoming: Stored, state: DeletionState, *, precedes_present: bool) -> bool:
         """Whether the stream had this event, which it does not have now."""
-        if self._by_version and one.version < state.first_version:
+        if self._by_version and incoming.version < state.first_version:
             return True
-        if state.forever and one.version and not self._by_version:
+        if state.forever and incoming.version and not self._by_version:
             return True  # whatever its version was here
-        if state is INTACT or (self._by_version and one.stream not in self._renumbered):
+        if state is INTACT or (self._by_version and incoming.stream not in self._renumbered):
             return False
-        if one.place.line <= self.imported_lines or precedes_present:
+        if incoming.place.line <= self.imported_lines or precedes_present:
             return True
-        count = self._deleted_next.get(one.stream) or await self._deleted_from(one, state)
-        self._deleted_next[one.stream] = count - 1 if count > 0 else -1
+        count = self._deleted_next.get(incoming.stream) or await self._deleted_from(incoming, state)
+        self._deleted_next[incoming.stream] = count - 1 if count > 0 else -1
         return count > 0
 
-    async def _deleted_from(self, one: Stored, state: DeletionState) -> int:
+    async def _deleted_from(self, incoming: Stored, state: DeletionState) -> int:
         """Ask by an append that cannot succeed whether this event began a deleted append. Returns how many
         events of the stream that append has lost."""
         destination = self._destination
         try:
             done = await destination.retrying(
-                destination.client.append, one.stream, one.event, NEVER_MET, timeout_s=CALL_S
+                destination.client.append, incoming.stream, incoming.event, NEVER_MET, timeout_s=CALL_S
             )
             _, first, last = done.streams[0]
         except EventIdConflict as conflict:
@@ -217,15 +223,15 @@ class DeletedEvents:
             return 0  # the real append reports an error with its line
         return max(0, min(last + 1, state.first_version) - first)
 
-    def _copy_or_skip(self, one: Stored, state: DeletionState) -> Stored | None:
+    def _copy_or_skip(self, incoming: Stored, state: DeletionState) -> Stored | None:
         if self._undelete and not state.forever:
             # An earlier copy may be deleted too, and its id would count as a retry.
             generation = (state.first_version % (1 << 48)).to_bytes(16 - COPY_KEY_BYTES)
-            return one._replace(copy_id=copy_key(one.stream, one.event.id) + generation)
+            return incoming._replace(copy_id=copy_key(incoming.stream, incoming.event.id) + generation)
         self.skipped += 1
         is_truncated = state.first_version > state.deleted_at + 1
-        if not (is_truncated and one.place.line <= self.imported_lines):  # as by a retention policy
-            self.missing[one.stream] = one.version or NUMBER_MAX
+        if not (is_truncated and incoming.place.line <= self.imported_lines):  # as by a retention policy
+            self.missing[incoming.stream] = incoming.version or NUMBER_MAX
         return None
 
 

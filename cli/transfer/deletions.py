@@ -123,8 +123,8 @@ class Removing:
         if removal.is_inferred and head.version >= state.first_version:
             return []  # the event after the gap is compared next, and a deletion line follows
         version, event_id = next(removal.earlier_events(), (0, b""))
-        found, _ = await self._destination.read(removal.stream, max(version, head.first_version), 1)
-        known = version if [event.id for event in found] == [event_id] else 0
+        existing, _ = await self._destination.read(removal.stream, max(version, head.first_version), 1)
+        known = version if [event.id for event in existing] == [event_id] else 0
         last_deleted = head.version if state.forever else min(head.version, state.first_version - 1)
         if max(last_deleted, version) >= max(known + 1, head.first_version):
             raise StreamMismatch(
@@ -139,7 +139,7 @@ class Removing:
         stream, state = removal.stream, removal.state
         first, deleted_at = state.first_version, state.deleted_at
         clipped = ((max(low, head.first_version), min(high, known)) for low, high in state.erased)
-        commands = await self._erasure(stream, head, tuple(one for one in clipped if one[0] <= one[1]))
+        commands = await self._erasure(stream, head, tuple(span for span in clipped if span[0] <= span[1]))
         if self._spares(state) and head.has_events and head.first_version < first:
             return commands
         skip_to = first - 1 if first - 1 > head.version else 0

@@ -92,9 +92,9 @@ class Destination:
     async def events(self, stream: str, first: int, last: int) -> AsyncIterator[Event]:
         """The events that a stream has between these versions, inclusive."""
         while first <= last:
-            found, _ = await self.read(stream, first, min(_PAGE, last + 1 - first))
-            first = found[-1].version + 1 if found else last + 1
-            for event in found:
+            page, _ = await self.read(stream, first, min(_PAGE, last + 1 - first))
+            first = page[-1].version + 1 if page else last + 1
+            for event in page:
                 if event.version <= last:
                     yield event
 

@@ -82,9 +82,9 @@ class EventReader:
         if self._names is not None and not in_export:
             fields = self._names.renamed(record, fields)
         elif "specversion" in fields:
-            found = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
+            parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             # A redelivery may have other attributes, such as `traceparent`.
-            return self._once(found, hash((found.event.type, found.event.data)))
+            return self._once(parsed, hash((parsed.event.type, parsed.event.data)))
         try:
             check_keys(fields, _REQUIRED, _KEYS)
         except InvalidRequest as error:
@@ -99,10 +99,10 @@ class EventReader:
         event = event_of(
             _with_erasure(fields), id_ or self._derived_id(stream, fields), was_stored=in_export
         )
-        found = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
+        parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
-        new = found if in_export or id_ is None else self._once(found, hash(event))
+        new = parsed if in_export or id_ is None else self._once(parsed, hash(event))
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
@@ -124,7 +124,8 @@ class EventReader:
             times = dict.fromkeys(lines.timestamps, 0)
             if self._keep_times:
                 times = {
-                    one: time_in({"timestamp": json.dumps(one).encode()}, "timestamp") for one in times
+                    timestamp: time_in({"timestamp": json.dumps(timestamp).encode()}, "timestamp")
+                    for timestamp in times
                 }
         except InvalidRequest:
             return None
@@ -160,17 +161,17 @@ class EventReader:
                 f"{place}: {key!r} is not stored, because {reason}; move it into 'metadata' to keep it"
             )
 
-    def _check_order(self, found: Stored) -> None:
+    def _check_order(self, parsed: Stored) -> None:
         if self._versions is None:
             return
-        previous = self._versions.get(found.stream, 0)
+        previous = self._versions.get(parsed.stream, 0)
         if len(self._versions) >= REMEMBERED_IDS:
             self._versions.clear()
-        self._versions[found.stream] = found.version
-        if found.version < previous:
+        self._versions[parsed.stream] = parsed.version
+        if parsed.version < previous:
             self._versions = None
             self._warn(
-                f"{found.place}: version {found.version} of {found.stream!r} follows version"
+                f"{parsed.place}: version {parsed.version} of {parsed.stream!r} follows version"
                 f" {previous}; events are stored in the order of the input, not by their versions"
             )
 
@@ -184,14 +185,14 @@ class EventReader:
         self._last_ids[stream] = id_ = bytes(raw)
         return id_
 
-    def _once(self, found: Stored, content: int) -> Stored | None:
-        key = (found.stream, found.version, found.event.id)
+    def _once(self, parsed: Stored, content: int) -> Stored | None:
+        key = (parsed.stream, parsed.version, parsed.event.id)
         earlier = self._recent.get(key) or self._older.get(key)
         if earlier is None:
             if len(self._recent) >= REMEMBERED_IDS:
                 self._older, self._recent = self._recent, {}
-            self._recent[key] = (content, found.place)
-            return found
+            self._recent[key] = (content, parsed.place)
+            return parsed
         if earlier[0] != content:
             raise InvalidRequest(f"a different event on {earlier[1]} has the same id; give each its own")
         self.repeated += 1

@@ -213,17 +213,17 @@ class Export:
                 await self._start_new(client, now, header, PlainSink(sys.stdout.buffer))
                 return
             with self._opened(path) as file:
-                found = what_is_in(path, file)
-                if found is None:
+                existing = what_is_in(path, file)
+                if existing is None:
                     await self._start_new(client, now, header, sink_for(path, file))
                     return
-                self._check_same(path, found.header, header)
-                await now.check_history(client, self._selection, found.mark.after)
-                async with subscribed(client, self._selection, after=found.mark.after) as events:
-                    self._count, self._deletions = found.mark.count, found.mark.deletions
-                    self._deletion_cursor = dict(found.mark.deletion_cursor)
-                    sink = ResumedSink(path, file, found.size)
-                    await self._write(client, header, events, now, sink, is_open=found.mark.continues)
+                self._check_same(path, existing.header, header)
+                await now.check_history(client, self._selection, existing.mark.after)
+                async with subscribed(client, self._selection, after=existing.mark.after) as events:
+                    self._count, self._deletions = existing.mark.count, existing.mark.deletions
+                    self._deletion_cursor = dict(existing.mark.deletion_cursor)
+                    sink = ResumedSink(path, file, existing.size)
+                    await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
 
     async def run_parquet(self, target: Target, path: Path) -> None:
         from allsource.cli.transfer.parquet import Dataset
@@ -298,14 +298,14 @@ class Export:
                 sink.end_section(self._section_end(events.cursor, continues=True))
             await self._write(client, header, events, now, sink, is_open=True)
 
-    def _check_same(self, path: Path, found: Header, header: Header) -> None:
+    def _check_same(self, path: Path, existing_header: Header, header: Header) -> None:
         """Raise `InvalidRequest` unless this run continues the export in the file."""
-        foundings = {founding_digest(found.export), founding_digest(header.export)} - {""}
-        if found.cluster_id != header.cluster_id or len(foundings) > 1:
+        foundings = {founding_digest(existing_header.export), founding_digest(header.export)} - {""}
+        if existing_header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
-        if found.events != msgspec.json.decode(msgspec.json.encode(self._what)):
+        if existing_header.events != msgspec.json.decode(msgspec.json.encode(self._what)):
             raise InvalidRequest(
-                f"{path} was exported with {_options(found.events)}, but this command has"
+                f"{path} was exported with {_options(existing_header.events)}, but this command has"
                 f" {_options(self._what)}: use the same options or another file"
             )
 
@@ -345,15 +345,15 @@ class Export:
             version, timestamp_us = self._deletion_cursor.get(partition, (0, 0))
             records, newest = await read_records(client, partition, partitions, version)
             if newest < version or any(
-                one.version == version and one.timestamp_us != timestamp_us for one in records
+                record.version == version and record.timestamp_us != timestamp_us for record in records
             ):
                 raise HistoryChanged(f"partition {partition} has lost deletions", partition=partition)
             if new := [
-                one
-                for one in records
-                if one.version > version
-                and one.stream.startswith(selection.prefix)
-                and selection.tag in ("", tag_of(one.stream))
+                record
+                for record in records
+                if record.version > version
+                and record.stream.startswith(selection.prefix)
+                and selection.tag in ("", tag_of(record.stream))
             ]:
                 yield partition, new
 
@@ -389,10 +389,13 @@ class Export:
                     write(text, is_last=not now.missing(cursor))
             try:
                 async for partition, records in self._new_deletions(client, header.partitions):
-                    lines = [DeletionLine.of(one.stream, one.state, one.timestamp_us) for one in records]
+                    lines = [
+                        DeletionLine.of(record.stream, record.state, record.timestamp_us)
+                        for record in records
+                    ]
                     self._deletions += len(lines)
                     self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
-                    self.deleted_from.update(one.stream for one in records)
+                    self.deleted_from.update(record.stream for record in records)
                     write(b"".join(map(other_bytes, lines)))
             except AccessDenied:
                 note(_DELETIONS_DENIED)

@@ -47,8 +47,10 @@ class FieldNames:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
         named = {key: _value_at(fields, path) for key, path in self.paths.items()}
         if missing := [self.paths[key] for key, value in named.items() if not value]:
-            found = {key: path for key, path in self._given.items() if named[key]}
-            raise InvalidRequest(f"the field {missing[0]!r} is missing. {suggest_options(fields, found)}")
+            present_paths = {key: path for key, path in self._given.items() if named[key]}
+            raise InvalidRequest(
+                f"the field {missing[0]!r} is missing. {suggest_options(fields, present_paths)}"
+            )
         if self._time_format is not None:
             named["timestamp"] = _in_iso_format(named, self._time_format)
         if named["stream"].isdigit():  # a numeric id
@@ -126,15 +128,15 @@ def time_in(fields: Fields, key: str) -> int:
     text = string_in(fields, key) if raw[:1] == b'"' else raw.decode()
     try:
         number = Decimal(text)
-        found = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)
+        time_us = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)
     except InvalidOperation:
         try:
-            found = as_microseconds(read_time(text))
+            time_us = as_microseconds(read_time(text))
         except ValueError:
-            found = 0
-    if found <= 0:
+            time_us = 0
+    if time_us <= 0:
         raise InvalidRequest(
             f"the time must be after 1970, as a Unix time or {TIME_FORMS}, not {shown_json(raw)}. For"
             " another form, pass --time with a --time-format such as '%d.%m.%Y %H:%M'"
         )
-    return found
+    return time_us

@@ -208,8 +208,8 @@ def lines_of(batch: StoredBatch) -> bytes:
         batch.partitions,
         batch.positions,
         [
-            tag_of(one) if number else UNSET
-            for one, number in zip(batch.streams, batch.tag_numbers, strict=True)
+            tag_of(stream) if number else UNSET
+            for stream, number in zip(batch.streams, batch.tag_numbers, strict=True)
         ],
         [number or UNSET for number in batch.tag_numbers],
         batch.types,

@@ -221,7 +221,7 @@ class Import:
     @property
     def has_begun(self) -> bool:
         """Whether there is anything to report."""
-        return bool(self.progress.events or any(one.removed_from for one in self._storings))
+        return bool(self.progress.events or any(storing.removed_from for storing in self._storings))
 
     def close(self) -> None:
         self.progress.end()
@@ -231,16 +231,16 @@ class Import:
     def summary(self) -> str:
         """What was done."""
         storings = self._storings
-        words = [f"{pluralize(sum(one.new for one in storings), 'event')} imported"]
+        words = [f"{pluralize(sum(storing.new for storing in storings), 'event')} imported"]
         if undeleted := sum(map(_undeleted, storings)):
             words.append(f"{undeleted:,} undeleted")
-        if known := self._passed + sum(one.known for one in storings):
+        if known := self._passed + sum(storing.known for storing in storings):
             words.append(f"{pluralize(known, 'was', 'were')} there already")
-        if deleted := sum(one.deleted.skipped for one in storings):
+        if deleted := sum(storing.deleted.skipped for storing in storings):
             words.append(f"{deleted:,} skipped because the cluster has deleted {_them(deleted)}")
         if self._reader.repeated:
             words.append(f"{self._reader.repeated:,} were repeated in the input")
-        if streams := len({stream for one in storings for stream in one.removed_from}):
+        if streams := len({stream for storing in storings for stream in storing.removed_from}):
             words.append(f"deletions applied to {pluralize(streams, 'stream')}")
         return ", ".join(words)
 
@@ -251,12 +251,12 @@ class Import:
                 for original, version, count in runs:
                     what = _versions(original, count) if original else pluralize(count, "event")
                     say(f"{stream}: {what} undeleted as {_versions(version, count)}")
-        if renumbered := sum(one.renumbered for one in self._storings):
+        if renumbered := sum(writer.renumbered for writer in self._storings):
             note(f"allsource: {pluralize(renumbered, 'event')} got another version than in the input")
 
     def missing(self) -> str:
         """The error if the cluster has deleted events that the input does not delete; else empty."""
-        streams = sorted({stream for one in self._storings for stream in one.deleted.missing})
+        streams = sorted({stream for storing in self._storings for stream in storing.deleted.missing})
         if not streams:
             return ""
         others = f" and {pluralize(len(streams) - 1, 'other stream')}" if len(streams) > 1 else ""
@@ -510,16 +510,16 @@ class _Part:
     held_at: int = 0
     """The `size` at that gap."""
 
-    def add(self, one: Stored) -> None:
+    def add(self, item: Stored) -> None:
         """Add an event, after the truncation that a gap before it implies."""
-        if self.whole and self.streams.skips(one.stream, one.version):
+        if self.whole and self.streams.skips(item.stream, item.version):
             if self.held_from is None:
                 self.held_from, self.held_at = len(self.items), self.size
-            gap = Removal(one.stream, DeletionState(one.version), one.place, one.timestamp_us, True)
+            gap = Removal(item.stream, DeletionState(item.version), item.place, item.timestamp_us, True)
             self.items.append(self.streams.remove(gap))
-        if one.version:
-            self.streams.add(one.stream, one.version, one.event.id)
-        self.items.append(one)
+        if item.version:
+            self.streams.add(item.stream, item.version, item.event.id)
+        self.items.append(item)
 
 
 class _Section(NamedTuple):
@@ -547,11 +547,11 @@ class _ImportMark:
 
     async def read(self, *, again: bool) -> _Section | None:
         """The last imported section; None to start from the beginning."""
-        found = await self._client.read_mark(self._partition, self._name)
-        self._times, size = divmod(found.generation, _SIZES)
+        mark = await self._client.read_mark(self._partition, self._name)
+        self._times, size = divmod(mark.generation, _SIZES)
         if again:
             self._times += 1
-        return _Section(size, found.position) if size and not again else None
+        return _Section(size, mark.position) if size and not again else None
 
     async def move(self, section: _Section) -> None:
         generation = self._times * _SIZES + section.size

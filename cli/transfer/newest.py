@@ -12,11 +12,11 @@ _LOOKED_AT = 1000
 
 async def newest_events(client: Client, selection: Selection, now: EndPositions, count: int) -> list[Event]:
     """The last `count` events before `now`, or as many as there are, the newest last."""
-    found: list[Event] = []
+    newest: list[Event] = []
     for source, end in now.ends.items():
         more = await _newest_on(client, selection, source, end, count)
-        found = sorted([*found, *more], key=_when)[-count:]
-    return found
+        newest = sorted([*newest, *more], key=_when)[-count:]
+    return newest
 
 
 def _when(event: Event) -> tuple[int, int, int]:
@@ -27,13 +27,13 @@ async def _newest_on(
     client: Client, selection: Selection, source: EventSource, end: int, count: int
 ) -> list[Event]:
     """The last wanted events of a source before the number `end`, the newest first."""
-    found: list[Event] = []
+    newest: list[Event] = []
     at = end - 1
-    while at > 0 and len(found) < count:
-        page = await _page_before(client, selection, source, at, count - len(found))
-        found += filter(selection.matches, page.events)
+    while at > 0 and len(newest) < count:
+        page = await _page_before(client, selection, source, at, count - len(newest))
+        newest += filter(selection.matches, page.events)
         at = page.next_from
-    return found[:count]
+    return newest[:count]
 
 
 async def _page_before(

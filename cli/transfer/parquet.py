@@ -217,8 +217,8 @@ def _folder_of(day: int) -> str:
 
 def _files_by_section(directory: Path) -> dict[int, list[Path]]:
     """The files of each section, oldest day first. Like Spark and pyarrow, it ignores hidden names."""
-    entries = [one for one in directory.iterdir() if one.name[0] not in "._"]
-    files = [file for one in entries for file in (one.iterdir() if one.is_dir() else [one])]
+    entries = [entry for entry in directory.iterdir() if entry.name[0] not in "._"]
+    files = [file for entry in entries for file in (entry.iterdir() if entry.is_dir() else [entry])]
     sections: dict[int, list[Path]] = {}
     for path in sorted(file for file in files if file.name[0] not in "._"):
         name = _NAME.fullmatch(path.name)

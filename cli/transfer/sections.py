@@ -132,12 +132,12 @@ def what_is_in(path: Path, file: BinaryIO) -> ExistingExport | None:
         return None
     file.seek(0)
     try:
-        found = _packed(file) if path.suffix == COMPRESSED else _plain(file, size)
+        export = _packed(file) if path.suffix == COMPRESSED else _plain(file, size)
     except zstandard.ZstdError:
-        found = None
-    if found is None:
+        export = None
+    if export is None:
         raise InvalidRequest(f"{path} is not an export; name another file")
-    return found
+    return export
 
 
 def _plain(file: BinaryIO, size: int) -> ExistingExport | None:
@@ -173,14 +173,14 @@ def _packed(file: BinaryIO) -> ExistingExport | None:
     """Read the header and the end of the last complete frame. This decompresses and so verifies all
     frames."""
     header: Header | None = None
-    found: ExistingExport | None = None
+    export: ExistingExport | None = None
     for first, last, end in _frames(file):
         header = header or header_in(first)
         mark = section_end_in(last)
         if header is None or mark is None:
             break
-        found = ExistingExport(header, mark, end)
-    return found
+        export = ExistingExport(header, mark, end)
+    return export
 
 
 def _frames(file: BinaryIO) -> Iterator[tuple[bytes, bytes, int]]:

@@ -122,33 +122,33 @@ class Storing:
         """Store the events and deletions durably. Raises `StreamMismatch`, or the cluster's error for one,
         with its line. Of several errors, it raises the one on the earliest line."""
         by_partition: dict[int, list[Stored | Removal]] = {}
-        for one in items:
-            if is_reserved(one.stream):
-                one = one._replace(stream=await self._name_for_reserved(one.stream))
-            partition = partition_of(one.stream, self._partitions)
-            if one.timestamp_us and isinstance(one, Stored):
-                self._check_time(partition, one)
-            elif one.timestamp_us and isinstance(one, Removal) and not one.is_inferred:
+        for item in items:
+            if is_reserved(item.stream):
+                item = item._replace(stream=await self._name_for_reserved(item.stream))
+            partition = partition_of(item.stream, self._partitions)
+            if item.timestamp_us and isinstance(item, Stored):
+                self._check_time(partition, item)
+            elif item.timestamp_us and isinstance(item, Removal) and not item.is_inferred:
                 # The export read it after its last event, and the next run's events may be older.
-                one = one._replace(timestamp_us=self._latest.get(partition, one).timestamp_us)
-            by_partition.setdefault(partition, []).append(one)
+                item = item._replace(timestamp_us=self._latest.get(partition, item).timestamp_us)
+            by_partition.setdefault(partition, []).append(item)
         done = await asyncio.gather(
             *map(self._store_partition, by_partition, by_partition.values()), return_exceptions=True
         )
         if errors := [error for error in done if error is not None]:
             raise min(errors, key=lambda error: getattr(error, "details", {}).get("line", 0))
 
-    def _check_time(self, partition: int, one: Stored) -> None:
+    def _check_time(self, partition: int, item: Stored) -> None:
         """Reject the whole batch if its times decrease, so that the sorted file can still be imported."""
-        before = self._latest.get(partition, one)
-        if one.timestamp_us < before.timestamp_us:
+        before = self._latest.get(partition, item)
+        if item.timestamp_us < before.timestamp_us:
             error = InvalidRequest(
-                f"its time {rfc3339(one.timestamp_us)} is before that of {before.place}, which is also in"
+                f"its time {rfc3339(item.timestamp_us)} is before that of {before.place}, which is also in"
                 f" partition {partition}. Times never decrease in a partition: pass --sort, or"
                 " import the events with new times"
             )
-            raise at_line(one.place, error)
-        self._latest[partition] = one
+            raise at_line(item.place, error)
+        self._latest[partition] = item
 
     async def _name_for_reserved(self, stream: str) -> str:
         """Where a format-1 stream with a reserved name goes. No client can create such a stream,
@@ -167,24 +167,24 @@ class Storing:
     async def _store_partition(self, partition: int, items: Sequence[Stored | Removal]) -> None:
         await self.deleted.load(partition)
         events: list[Stored] = []
-        for one in items:
-            if isinstance(one, Stored):
-                events.append(one)
+        for item in items:
+            if isinstance(item, Stored):
+                events.append(item)
                 continue
             await self._store_events(events)
             events = []
-            self.deleted.removed(one)
-            if await self._removing.apply(one):
-                self.removed_from.add(one.stream)
-                self._places.pop(one.stream, None)
-                await self.deleted.refresh(partition, [one.stream])
+            self.deleted.removed(item)
+            if await self._removing.apply(item):
+                self.removed_from.add(item.stream)
+                self._places.pop(item.stream, None)
+                await self.deleted.refresh(partition, [item.stream])
         await self._store_events(events)
 
     async def _store_events(self, events: Sequence[Stored]) -> None:
         for some in appends_of(events, whole=self._whole):
             left = await self.deleted.without_stored(some)
             # A reserved stream refuses an append that expects version 0.
-            if any(is_reserved(one.stream) or self._was_passed(one) for one in left):
+            if any(is_reserved(incoming.stream) or self._was_passed(incoming) for incoming in left):
                 left = await self._not_there(left)
             await self._append(left)
 
@@ -207,7 +207,9 @@ class Storing:
                         cause = EventIdConflict(f"{cause.message}. {_REUSED_ID}", **cause.details)
                     events = await self._append_first_half(events, cause)
             else:
-                if done.duplicate and any(one.stream in self.deleted.ends for one in done.streams):
+                if done.duplicate and any(
+                    appended.stream in self.deleted.ends for appended in done.streams
+                ):
                     left = await self._sorted_again(events)
                     if list(left) != list(events):
                         events = left
@@ -225,7 +227,7 @@ class Storing:
 
     async def _sorted_again(self, events: Sequence[Stored]) -> Sequence[Stored]:
         partition = partition_of(events[0].stream, self._partitions)
-        await self.deleted.refresh(partition, [one.stream for one in events])
+        await self.deleted.refresh(partition, [incoming.stream for incoming in events])
         return await self.deleted.without_stored(events)
 
     def _count(self, events: Sequence[Stored], done: AppendResult) -> None:
@@ -239,18 +241,18 @@ class Storing:
             self._known += len(events)
             return
         versions = {stream: first_version - 1 for stream, first_version, _ in done.streams}
-        for one in events:
-            version = versions[one.stream] = versions[one.stream] + 1
-            if not one.copy_id:
+        for incoming in events:
+            version = versions[incoming.stream] = versions[incoming.stream] + 1
+            if not incoming.copy_id:
                 self.new += 1
-                self.renumbered += one.version not in (0, version)
+                self.renumbered += incoming.version not in (0, version)
                 continue
-            runs = self.undeleted.setdefault(one.stream, [])
+            runs = self.undeleted.setdefault(incoming.stream, [])
             original, first, count = runs[-1] if runs else (0, 0, 0)
-            if (original and original + count, first + count) == (one.version, version):
+            if (original and original + count, first + count) == (incoming.version, version):
                 runs[-1] = Undeleted(original, first, count + 1)
             else:
-                runs.append(Undeleted(one.version, version, 1))
+                runs.append(Undeleted(incoming.version, version, 1))
 
     async def _append_first_half(self, events: Sequence[Stored], error: Rejected) -> Sequence[Stored]:
         """Halve a rejected append, until it fits or one event is the cause. Returns the other half."""
@@ -269,8 +271,10 @@ class Storing:
             before = places[stream] if stream in places else self._before(own[0])
             is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
             new = [
-                new_tuple(NewEvent, (one.copy_id, *one.event[1:])) if one.copy_id else one.event
-                for one in own
+                new_tuple(NewEvent, (incoming.copy_id, *incoming.event[1:]))
+                if incoming.copy_id
+                else incoming.event
+                for incoming in own
             ]
             parts.append((stream, new, 0 if is_deleted else before))
             places[stream] = before + len(own)
@@ -295,39 +299,39 @@ class Storing:
 
     async def _not_there(self, events: Sequence[Stored]) -> list[Stored]:
         """The events that their streams do not have yet. Raises `StreamMismatch`."""
-        unsorted = [one for one in events if one.stream not in self.deleted.ends]
+        unsorted = [candidate for candidate in events if candidate.stream not in self.deleted.ends]
         in_order = await self._stored_in_order(unsorted) if unsorted else 0
-        there = Counter(one.stream for one in unsorted[:in_order])
+        there = Counter(candidate.stream for candidate in unsorted[:in_order])
         streams: dict[str, list[Stored]] = {}
-        for one in unsorted[in_order:]:
-            streams.setdefault(one.stream, []).append(one)
+        for incoming in unsorted[in_order:]:
+            streams.setdefault(incoming.stream, []).append(incoming)
         for stream, own in streams.items():
             count, place = await self._find_existing(own)
             there[stream] += count
             self._remember(stream, place)
         left = []
-        for one in events:
-            if there[one.stream]:
-                there[one.stream] -= 1
+        for incoming in events:
+            if there[incoming.stream]:
+                there[incoming.stream] -= 1
                 self._known += 1
-            elif self._was_passed(one):
+            elif self._was_passed(incoming):
                 mismatch = StreamMismatch(
-                    f"stream {one.stream!r} has this event before one that precedes it in the file;"
+                    f"stream {incoming.stream!r} has this event before one that precedes it in the file;"
                     f" {_ONLY_MISSING}"
                 )
-                raise at_line(one.place, mismatch)
+                raise at_line(incoming.place, mismatch)
             else:
-                left.append(one)
+                left.append(incoming)
         return left
 
     async def _stored_in_order(self, events: Sequence[Stored]) -> int:
         """How many of the first events the partition has in this order, as an earlier run leaves them.
         Reading the partition is far faster than reading many streams that share its log entries."""
         first = events[0]
-        found, _ = await self._destination.read(first.stream, max(self._before(first), 0) + 1, 1)
-        if not found or found[0].id != first.event.id:
+        existing, _ = await self._destination.read(first.stream, max(self._before(first), 0) + 1, 1)
+        if not existing or existing[0].id != first.event.id:
             return 0
-        partition, position, there, before = found[0].partition, found[0].position, 0, -1
+        partition, position, there, before = existing[0].partition, existing[0].position, 0, -1
         with suppress(AccessDenied):  # the user may read only some streams
             while before < there < len(events):
                 page = await self._destination.retrying(
@@ -350,19 +354,19 @@ class Storing:
         if (self._behind or not self._whole) and len(self._passed) < PASSED_MAX:
             self._passed.add(hash((event.stream, event.id)))
 
-    def _was_passed(self, one: Stored) -> bool:
-        return bool(self._passed) and hash((one.stream, one.event.id)) in self._passed
+    def _was_passed(self, incoming: Stored) -> bool:
+        return bool(self._passed) and hash((incoming.stream, incoming.event.id)) in self._passed
 
-    def _is_stored_as(self, one: Stored, event: Event) -> bool:
-        is_in_place = not self._whole or self._behind or one.version == event.version
-        return is_in_place and (one.stream, one.event.id) == (event.stream, event.id)
+    def _is_stored_as(self, incoming: Stored, event: Event) -> bool:
+        is_in_place = not self._whole or self._behind or incoming.version == event.version
+        return is_in_place and (incoming.stream, incoming.event.id) == (event.stream, event.id)
 
     async def _find_existing(self, events: Sequence[Stored]) -> _Existing:
         """Find which of these events their stream already has. Raises `StreamMismatch`."""
         if self._whole and events[0].stream not in self._places:
-            found = await self._at_their_versions(events)
-            if found is not None:
-                return found
+            existing = await self._at_their_versions(events)
+            if existing is not None:
+                return existing
             if not self._behind:
                 mismatch = StreamMismatch(
                     f"stream {events[0].stream!r} has other events in the cluster than in the file, at"
@@ -376,13 +380,15 @@ class Storing:
         """Like `_find_existing`, if the stream has these events at their original versions or ends just
         before them; otherwise None."""
         first = events[0].version
-        found, head = await self._destination.read(events[0].stream, first, len(events))
+        existing, head = await self._destination.read(events[0].stream, first, len(events))
         head = head or self.deleted.state_of(events[0].stream).deleted_at
         if head < first:
             return _Existing(0, head) if head == first - 1 else None
-        if not found or any(one.event.id != event.id for one, event in zip(events, found, strict=False)):
+        if not existing or any(
+            incoming.event.id != event.id for incoming, event in zip(events, existing, strict=False)
+        ):
             return None
-        return _Existing(len(found), found[-1].version)
+        return _Existing(len(existing), existing[-1].version)
 
     async def _anywhere(self, events: Sequence[Stored]) -> _Existing:
         """Search for the events at any version after the last one seen. If all are found, later events of
@@ -390,11 +396,11 @@ class Storing:
         end."""
         stream, there = events[0].stream, 0
         seen, limit = self._places.get(stream, 0), len(events)
-        numbers = {one.event.id: number for number, one in enumerate(events)}
+        numbers = {incoming.event.id: number for number, incoming in enumerate(events)}
         while True:
-            found, head = await self._destination.read(stream, seen + 1, limit)
+            page, head = await self._destination.read(stream, seen + 1, limit)
             limit = min(2 * limit, APPEND_EVENTS_MAX)
-            for event in found:
+            for event in page:
                 seen = event.version
                 if event.id == events[there].event.id:
                     there += 1
@@ -408,12 +414,12 @@ class Storing:
                     raise at_line(events[there].place, mismatch)
                 else:
                     self._pass(event)
-            if not found:
+            if not page:
                 return _Existing(there, head)
 
 
-def _stream(one: Stored) -> str:
-    return one.stream
+def _stream(incoming: Stored) -> str:
+    return incoming.stream
 
 
 def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:
@@ -422,19 +428,19 @@ def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored
     some: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0
-    for one in events:
-        weight = len(one.event.data) + len(one.event.metadata)
-        before = versions.get(one.stream)
+    for incoming in events:
+        weight = len(incoming.event.data) + len(incoming.event.metadata)
+        before = versions.get(incoming.stream)
         if some and (
             len(some) >= APPEND_EVENTS_MAX
-            or one.timestamp_us != some[0].timestamp_us
+            or incoming.timestamp_us != some[0].timestamp_us
             or size + weight > APPEND_BYTES_MAX
-            or (before is not None and not _follows(before, one.version, whole=whole))
+            or (before is not None and not _follows(before, incoming.version, whole=whole))
         ):
             yield some
             some, versions, size = [], {}, 0
-        some.append(one)
-        versions[one.stream] = one.version
+        some.append(incoming)
+        versions[incoming.stream] = incoming.version
         size += weight
     if some:
         yield some

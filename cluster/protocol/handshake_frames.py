@@ -186,7 +186,7 @@ class Transcript:
         """The body of a sealed frame; None if its MAC does not match this key. This does not `add` the
         payload."""
         match unpack(payload):
-            case [found, bytes(mac), bytes(body), *_] if found == kind:
+            case [sealed_kind, bytes(mac), bytes(body), *_] if sealed_kind == kind:
                 if not hmac.compare_digest(mac, self._mac(key, kind, body)):
                     return None
             case _:

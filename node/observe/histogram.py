@@ -121,10 +121,10 @@ class Histogram:
     def cumulative(self, edges_ns: Iterable[int]) -> list[int]:
         """For each edge (ascending, each the end of a bucket), how many durations were shorter."""
         counts = self._counts.copy()
-        found, seen, done = [], 0, 0
+        totals, seen, done = [], 0, 0
         for edge in edges_ns:
             until = bucket_of(edge)
             seen += sum(counts[done:until])
             done = until
-            found.append(seen)
-        return found
+            totals.append(seen)
+        return totals

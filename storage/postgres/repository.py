@@ -314,10 +314,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
         rows = await self._pool.fetch(_GAPLESS, stream)
         if not rows:
             return False
-        version, state, *found = rows[0]
+        version, state, *actual = rows[0]
         first = state_in(state).first_version
         wanted = [version - first + 1, first, version] if first <= version else [0, None, None]
-        return bool(found == wanted)
+        return bool(actual == wanted)
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
         where, order = _Where(IS_LIVE), "stream_id"

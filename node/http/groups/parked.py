@@ -58,12 +58,13 @@ class ParkedIndex:
         """The first `limit` parked events after a partition and position, in that order, each with the
         time when it was parked."""
         streams = _streams_of(group, store.partition_count)
-        by_partition = await asyncio.gather(*[self._parked(store, one) for one in streams])
+        by_partition = await asyncio.gather(*[self._parked(store, stream) for stream in streams])
         links: list[tuple[str, int]] = []
         for partition, parked in enumerate(by_partition):
             later = (position for position in parked if (partition, position) > after)
             links += [
-                (streams[partition], parked[one]) for one in heapq.nsmallest(limit - len(links), later)
+                (streams[partition], parked[position])
+                for position in heapq.nsmallest(limit - len(links), later)
             ]
         reads = [store.read_stream(stream, from_version=version, limit=1) for stream, version in links]
         pages = await asyncio.gather(*reads)
