@@ -169,7 +169,7 @@ async def run(
     rate: int = 10,
     browser: str = "chromium",
 ) -> int:
-    program = shutil.which(browser)
+    program = shutil.which(browser) or shutil.which(f"{browser}-headless-shell")
     if program is None:
         note(f"{browser} was not found: install Chromium, or name it with --browser")
         return 2
