@@ -126,10 +126,8 @@ def no_file_holds_removed_data(world: World, files: Mapping[Path, bytes], remove
     kept = [event for event in world.model.live() if not event.erased]
     for event in [event for event in removed if all(event.data != one.data for one in kept)]:
         require(not holders(event), f"{event} was removed, and is still in {holders(event)[:1]}")
-    require(
-        all(one.expired for one in kept) or any(map(holders, kept)),
-        "the search finds no live event",
-    )
+    if live := next((event for event in kept if not event.expired), None):
+        require(any(map(holders, kept)), f"{live} is gone from every file, or the search does not work")
     world.seen["removed event searched for"] += len(removed)
 
 
