@@ -338,7 +338,11 @@ async def test_a_schema_without_the_types_of_deleted_parts_works_and_gets_them(p
 
 async def test_processes_apply_max_bytes_together_and_oldest_first(postgres_url):
     clock, streams = Clock(), ["m-1", "m-2", "m-keep", "other"]
-    async with Repository(postgres_url, clock_us=clock) as one, Repository(postgres_url) as other:
+    # Both need the clock: a deletion's time is the least that later events of its partition can have.
+    async with (
+        Repository(postgres_url, clock_us=clock) as one,
+        Repository(postgres_url, clock_us=clock) as other,
+    ):
         await one.set_retention(
             [RetentionPolicy("m-", max_bytes=5500), RetentionPolicy("m-k", max_count=99)]
         )
