@@ -261,6 +261,7 @@ def test_system_streams_are_listed_only_on_request(page, cluster):
     names = page.locator("td.stream-name")
     expect(names.first).to_have_text("!first")
     expect(names.nth(1)).to_have_text("%second")
+    page.unroute_all(behavior="wait")  # other tests may have made system streams that come first
     link(page, "System streams").click()
     expect(names.filter(has_text="$group/").first).to_be_visible()
 
