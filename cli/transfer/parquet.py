@@ -107,7 +107,7 @@ class Dataset:
         self.header: Header | None = None
         """None for a new export."""
         self.cursor = ""
-        """Where the export continues; empty if it starts anew."""
+        """Where the export continues; empty if it starts from the beginning."""
         self.saved_cursors: list[str] = []
         """The files hold no event after all of these cursors."""
         self._directory = directory
