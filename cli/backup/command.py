@@ -221,12 +221,12 @@ def verify(destination: str, wanted: str | None, as_json: bool) -> int:
 
 
 def _verdict(findings: Findings) -> str:
-    unread = [f"{pluralize(len(findings.archived), 'archived file')} cannot be read now"] * bool(
-        findings.archived
-    )
-    if findings.faults:
-        return f"damaged: {'; '.join(findings.faults + unread)}"
-    return f"not verified: {unread[0]}" if unread else "intact"
+    if not any(findings):
+        return "intact"
+    problems = list(findings.faults)
+    if findings.archived:
+        problems.append(f"{pluralize(len(findings.archived), 'archived file')} cannot be read now")
+    return f"{'damaged' if findings.faults else 'not verified'}: {'; '.join(problems)}"
 
 
 def _warn_of_archived(subject: str, archived: Mapping[str, Archival]) -> None:
