@@ -56,7 +56,8 @@ PAGES = {
         "`encoding`. See also [bulk appends and scans](../../guides/bulk.md), "
         "[tags and marks](../../guides/tags-and-marks.md) and [retention](../../operating/retention.md).",
         """NewEvent Event EventBatch StoredBatch StreamAppend AppendResult AppendedStream StreamEvents
-        PartitionEvents TagEvents StreamInfo PartitionStats Mark MarkState RetentionPolicy""",
+        PartitionEvents TagEvents StreamInfo PartitionStats Mark MarkState Match Condition Timer
+        RetentionPolicy""",
     ),
     "subscriptions": Page(
         "subscriptions and consumer groups",
@@ -119,7 +120,7 @@ only the library instantiates."""
 MIRRORS = ("BlockingClient", "BlockingRepository")
 """Classes that repeat the methods of another class without `await`. The pages do not list them again."""
 
-INSTANTIATED = ("Backoff", "Mark", "RetentionPolicy", "StreamAppend")
+INSTANTIATED = ("Backoff", "Mark", "RetentionPolicy", "StreamAppend", "Timer")
 """The records that applications create, for which the defaults of the fields matter."""
 
 FIXTURES = ("allsource_client", "allsource_node")

@@ -51,6 +51,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
+    ConditionFailed,
     DiskFull,
     EventIdConflict,
     EventsDeleted,
@@ -74,8 +75,10 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
 from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.group_records import GroupFailure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
@@ -91,6 +94,8 @@ __all__ = [
     "BlockingClient",
     "Client",
     "ClientClosed",
+    "Condition",
+    "ConditionFailed",
     "ConnectionRefused",
     "Consumer",
     "ConsumerGroup",
@@ -110,6 +115,7 @@ __all__ = [
     "Mark",
     "MarkRefused",
     "MarkState",
+    "Match",
     "NewEvent",
     "NoMajority",
     "NoOwner",
@@ -134,6 +140,7 @@ __all__ = [
     "StreamInfo",
     "Subscription",
     "TagEvents",
+    "Timer",
     "TooLarge",
     "Unavailable",
     "UnreadableAnswer",

@@ -38,7 +38,9 @@ from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.labels import Condition
 from allsource.storage.model.subscriptions import EventSource, Span
+from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 _STALL_S_MIN = 3.0
@@ -306,6 +308,10 @@ class BlockingClient(Blocking):
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        labels: Iterable[str] = (),
+        fail_if: Condition | None = None,
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
         timeout_s: float | None = None,
         expected: Expectation = compat.UNSET,
     ) -> AppendResult:
@@ -313,7 +319,16 @@ class BlockingClient(Blocking):
         if expected is not compat.UNSET:  # here, so that the warning names the caller's line
             expected_version = arguments.deprecated_expected(expected, expected_version)
         call = self._target.append(
-            stream, events, expected_version, expected_tag=expected_tag, marks=marks, timeout_s=timeout_s
+            stream,
+            events,
+            expected_version,
+            expected_tag=expected_tag,
+            marks=marks,
+            labels=labels,
+            fail_if=fail_if,
+            timers=timers,
+            cancel_timers=cancel_timers,
+            timeout_s=timeout_s,
         )
         return self._thread.request(call, writes=True)
 

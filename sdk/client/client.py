@@ -68,7 +68,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import constructor
 from allsource.storage.model import deletions, queries
-from allsource.storage.model.answers import PartitionStats, StreamInfo
+from allsource.storage.model.answers import PartitionStats, StreamAppend, StreamInfo
 from allsource.storage.model.append import (
     AppendPart,
     append_part,
@@ -81,6 +81,7 @@ from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
 from allsource.storage.model.queries import Consistency
 from allsource.storage.model.retention import (
@@ -92,6 +93,7 @@ from allsource.storage.model.retention import (
     policy_chunks,
 )
 from allsource.storage.model.subscriptions import Types, selection_of
+from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
@@ -237,6 +239,10 @@ class Client:
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        labels: Iterable[str] = (),
+        fail_if: Condition | None = None,
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
         timeout_s: float | None = None,
         expected: Expectation = compat.UNSET,
     ) -> AppendResult:
@@ -248,15 +254,27 @@ class Client:
         position, generation)`, of the stream's partition that advance with the events; one that cannot
         raises `MarkRefused`.
 
+        The events get the `labels`. The append raises `ConditionFailed` if an event under the stream's
+        `{tag}` meets the `Condition` in `fail_if`. It also sets the stream's `timers`, and cancels those
+        that `cancel_timers` names.
+
         Appends are idempotent: repeating one with the same event ids returns the first result with
         `duplicate` set. Raises `Rejected` or `OutcomeUnknown`.
         """
         if expected is not compat.UNSET:
             expected_version = arguments.deprecated_expected(expected, expected_version)
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        part = append_part(stream, events, expected_version, compress=self._compress)
+        if labels == () and timers == () and cancel_timers == () and fail_if is None:  # the common case
+            part = append_part(stream, events, expected_version, compress=self._compress)
+            request = queries.append_of((part,), expected_tag, marks)
+        else:
+            append = StreamAppend(
+                stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
+            )
+            request = queries.append_request(
+                "events", [append], expected_tag, marks, fail_if, compress=self._compress
+            )
         del events  # already packed; the garbage collector need not scan them while the call waits
-        request = queries.append_of((part,), expected_tag, marks)
         dispatcher = self._open_dispatcher()
         partition = partition_of(stream, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
@@ -267,20 +285,23 @@ class Client:
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        fail_if: Condition | None = None,
         timestamp: datetime | None = None,
         timeout_s: float | None = None,
     ) -> AppendResult:
         """Append atomically to several streams of one partition (with the same `{tag}`).
 
-        `parts` has a `StreamAppend`, or `(stream, events, expected_version)`, for each stream. The other
-        arguments are as in `append`.
+        `parts` has a `StreamAppend`, or `(stream, events, expected_version)`, for each stream. A stream
+        without events is only checked against its expected version. The other arguments are as in `append`.
 
         `timestamp` replaces the leader's time, to import history. It needs the role `admin`, and must lie
         between the partition's newest timestamp and now.
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
-        packed = queries.packed_parts("parts", parts, compress=self._compress)
-        request = queries.with_timestamp(queries.append_of(packed, expected_tag, marks), timestamp)
+        request = queries.append_request(
+            "parts", parts, expected_tag, marks, fail_if, compress=self._compress
+        )
+        request = queries.with_timestamp(request, timestamp)
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)

@@ -70,6 +70,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage
+from allsource.storage.model.labels import Condition
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead, ReadStream, addressed_partition
 from allsource.storage.model.partition import (
@@ -88,6 +89,7 @@ from allsource.storage.model.retention import (
 )
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import EventSource, Types, selection_of
+from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
 from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Start, Subscription
@@ -284,6 +286,10 @@ class EventStreamRepository(ABC):
         expected_version: Expectation | None = None,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        labels: Iterable[str] = (),
+        fail_if: Condition | None = None,
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
         timeout_s: float | None = None,
     ) -> AppendResult:
         """Append atomically, and return when the append is durable. The arguments are either `stream,
@@ -291,15 +297,23 @@ class EventStreamRepository(ABC):
         stream of one partition.
 
         `expected_tag` is the number of the newest event under the streams' `{tag}`, or 0 for none. `marks`
-        move atomically with the append. Appending the same event ids again returns the original result.
+        move atomically with the append. `labels`, `fail_if`, `timers` and `cancel_timers` are as in
+        `Client.append`. Appending the same event ids again returns the original result.
 
-        `WrongExpectedVersion`, `WrongExpectedTag`, `MarkRefused`, `EventIdConflict`, `InvalidRequest`,
-        `TooLarge`, `Overloaded` and `DiskFull` mean that nothing was written. After `OutcomeUnknown`,
-        reopen the repository and retry with the same ids.
+        A `Rejected` error, such as `WrongExpectedVersion` or `DiskFull`, means that nothing was written.
+        After `OutcomeUnknown`, reopen the repository and retry with the same ids.
         """
-        parts = queries.stream_appends(appends, stream, events, expected_version)
+        parts = queries.stream_appends(
+            appends,
+            stream,
+            events,
+            expected_version,
+            labels=labels,
+            timers=timers,
+            cancel_timers=cancel_timers,
+        )
         async with self._call(timeout_s, writes=True):
-            return await self._append_parts("appends", parts, expected_tag, marks)
+            return await self._append_parts("appends", parts, expected_tag, marks, fail_if)
 
     async def append_many(
         self,
@@ -307,6 +321,7 @@ class EventStreamRepository(ABC):
         *,
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
+        fail_if: Condition | None = None,
         timestamp: datetime | None = None,
         timeout_s: float | None = None,
     ) -> AppendResult:
@@ -318,7 +333,7 @@ class EventStreamRepository(ABC):
         if not isinstance(parts, Iterable):
             raise InvalidRequest(f"parts must be a list of StreamAppend, not {describe_value(parts)}")
         async with self._call(timeout_s, writes=True):
-            return await self._append_parts("parts", list(parts), expected_tag, marks, timestamp)
+            return await self._append_parts("parts", list(parts), expected_tag, marks, fail_if, timestamp)
 
     async def _append_parts(
         self,
@@ -326,13 +341,16 @@ class EventStreamRepository(ABC):
         parts: Sequence[Any],
         expected_tag: int | None,
         marks: Iterable[tuple[str, int, int]],
+        fail_if: Condition | None,
         timestamp: datetime | None = None,
     ) -> AppendResult:
         if expected_tag == ANY and compat.tolerates("any_tag"):
             expected_tag = None
-        packed = queries.packed_parts(argument, parts, compress=self._compresses)
-        request = queries.with_timestamp(queries.append_of(packed, expected_tag, marks), timestamp)
-        return await self._append_checked(request, [rows_of(events) for _, events, _ in parts])
+        request = queries.append_request(
+            argument, parts, expected_tag, marks, fail_if, compress=self._compresses
+        )
+        rows = [rows_of(events) for _, events, _ in parts if queries.has_events(events)]
+        return await self._append_checked(queries.with_timestamp(request, timestamp), rows)
 
     async def move_marks(
         self, partition: int, marks: Iterable[tuple[str, int, int]], *, timeout_s: float | None = None

@@ -13,6 +13,8 @@ Modules
     chunks         packed, optionally compressed events, as they are sent and stored
     batches        `EventBatch`: events as columns, for bulk appends and scans
     blobs          deprecated predecessors of the functions in `chunks`
+    labels         labels, queries by label and type, and the conditions of appends
+    timers         events that are appended when they are due
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
     notices        `Notice`: a deletion record as a subscriber sees it

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.history import unstamped
-from allsource.storage.model.packing import Natural
+from allsource.storage.model.packing import Natural, new_tuple
+from allsource.storage.model.timers import Timer
 from allsource.storage.model.times import as_datetime
 
 _TOKEN = re.compile(r"([0-9]{1,6}):([0-9]{1,19})")
@@ -20,12 +21,42 @@ _INDEX_MAX = 2**63 - 1
 _SHOWN_CHARS = 40
 
 
-class StreamAppend(NamedTuple):
-    """Events for one stream of an atomic append."""
-
+class _StreamAppendFields(NamedTuple):
     stream: str
     events: Events
     expected_version: Expectation = "any"
+
+
+class StreamAppend(_StreamAppendFields):
+    """Events for one stream of an atomic append. Without events, it only checks the stream's
+    `expected_version`, and sets or cancels its timers.
+
+    It unpacks into `stream, events, expected_version`. The other arguments are those of `Client.append`,
+    and are attributes outside the tuple.
+    """
+
+    labels: Iterable[str] = ()
+    timers: Iterable[Timer] = ()
+    cancel_timers: Iterable[str] = ()
+
+    def __new__(
+        cls,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        labels: Iterable[str] = (),
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
+    ) -> Self:
+        append = new_tuple(cls, (stream, events, expected_version))
+        for name, value in (("labels", labels), ("timers", timers), ("cancel_timers", cancel_timers)):
+            if value != () and value is not None:  # an iterator would be empty in a retry
+                setattr(append, name, tuple(value) if isinstance(value, Iterator) else value)
+        return append
+
+    def _replace(self, **changes: Any) -> Self:
+        return type(self)(**{**self._asdict(), **vars(self), **changes})
 
 
 class AppendedStream(NamedTuple):

@@ -76,6 +76,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON, SAME_ID, Events, too_many_events
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
+from allsource.storage.model.labels import Condition, Labels
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
 from allsource.storage.model.partition import (
@@ -92,6 +93,7 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
+from allsource.storage.model.timers import TIMERS_MAX, CancelTimer, SetTimer
 
 SKIPPED_TYPE = "$Skipped"
 """See `skipped_versions`."""
@@ -102,7 +104,8 @@ STREAMS_MAX = 1024
 (`codec`), so that a node can forward any append that it accepts."""
 
 _OptionalTime = Natural | None
-"""An alias, because mypyc would reduce a union in a field's annotation to `type`."""
+_OptionalCondition = Condition | None
+"""Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
 
 class AppendPart(NamedTuple):
@@ -127,13 +130,21 @@ def size_of(chunks: Sequence[Chunk]) -> int:
     return size
 
 
+class StreamCheck(NamedTuple):
+    """An expectation about a stream to which the append writes nothing."""
+
+    stream: str
+    expected: Annotated[int, msgspec.Meta(ge=EXISTS, le=NUMBER_MAX)]
+
+
 class AppendRequest(NamedTuple):
     """An atomic append to streams of one partition, which can also move its marks. It is a tuple because
     one is created for every append.
 
     `expected_tag` is the number of the newest event under the streams' tag, or `ANY`. `partition` is
     required if there are no streams, and is otherwise -1. `timestamp_us` replaces the leader's time, to
-    import history.
+    import history. `after_us` is the highest timestamp that the writer has seen, or 0. `labels` has the
+    labels of each part, or is empty if no part has any.
     """
 
     parts: tuple[AppendPart, ...]
@@ -141,6 +152,12 @@ class AppendRequest(NamedTuple):
     marks: tuple[Mark, ...] = ()
     partition: Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)] = -1
     timestamp_us: _OptionalTime = None
+    after_us: Natural = 0
+    labels: Annotated[tuple[Labels, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
+    condition: _OptionalCondition = None
+    checks: Annotated[tuple[StreamCheck, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
+    timers: Annotated[tuple[SetTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
+    cancelled_timers: Annotated[tuple[CancelTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
 
     def data_bytes(self) -> int:
         """The size of its events on the wire, in bytes."""
@@ -206,19 +223,6 @@ def append_part(
         check_own_stream(stream, expected)
     chunks = pack_chunks(rows_of(events), compress=compress)
     return new_tuple(AppendPart, (stream, expected, chunks))
-
-
-def append_parts(argument: str, appends: Iterable[object], *, compress: bool = True) -> list[AppendPart]:
-    """Like `append_part`, for several streams. `argument` is the parameter name for error messages."""
-    packed = []
-    for number, append in enumerate(appends):
-        if not isinstance(append, tuple | list) or len(append) != 3:
-            raise InvalidRequest(
-                f"{argument}[{number}] must be a StreamAppend, or (stream, events, expected_version),"
-                f" not {describe_value(append)}"
-            )
-        packed.append(append_part(*append, compress=compress))
-    return packed
 
 
 def as_marks(marks: Iterable[object]) -> tuple[Mark, ...]:
@@ -392,6 +396,12 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
         check_marks(request.marks)
     if _unchecked_tag(request) != ANY:
         check_expected_tag(request)
+    if request.labels:
+        raise InvalidRequest("this version cannot store labels")
+    if request.condition is not None or request.checks:
+        raise InvalidRequest("this version cannot check conditions")
+    if request.timers or request.cancelled_timers:
+        raise InvalidRequest("this version has no timers")
 
 
 def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:

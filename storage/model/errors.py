@@ -162,6 +162,21 @@ class WrongExpectedTag(Rejected):
         )
 
 
+class ConditionFailed(Rejected):
+    """An event matches the append's `fail_if`. `details["number"]` is its tag number."""
+
+    code = "condition_failed"
+
+    def __init__(self, tag: str, after: int, number: int) -> None:
+        super().__init__(
+            f"tag {tag!r}: event {number} matches the condition, which allows none after {after}; read the"
+            " tag and decide again",
+            tag=tag,
+            after=after,
+            number=number,
+        )
+
+
 class MarkRefused(Rejected):
     """The mark is already at or past the position, or has a higher generation. `details` holds its current
     position and generation."""

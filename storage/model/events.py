@@ -229,6 +229,7 @@ class Event(NamedTuple):
 Events: TypeAlias = NewEvent | Sequence[NewEvent]
 """What an append takes: one event, or several."""
 
+NO_EVENTS = "events is empty: an append needs at least one event"
 _MAKE_ONE = 'make one with NewEvent.json("OrderPlaced", {"total": 42})'
 
 
@@ -250,7 +251,7 @@ def as_events(events: Events) -> Sequence[NewEvent]:
                 f"events[{number}] must be a NewEvent, not {describe_value(event)}; {_MAKE_ONE}"
             )
     if not events:
-        raise InvalidRequest("events is empty: an append needs at least one event for each stream")
+        raise InvalidRequest(NO_EVENTS)
     return events if isinstance(events, list | tuple) else list(events)
 
 

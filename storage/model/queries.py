@@ -15,7 +15,8 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import (
     AppendPart,
     AppendRequest,
-    append_parts,
+    StreamCheck,
+    append_part,
     as_marks,
     check_expected_tag,
     check_marks,
@@ -30,12 +31,14 @@ from allsource.storage.model.arguments import (
 )
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import Events
-from allsource.storage.model.expected import ANY, Expectation
+from allsource.storage.model.events import NO_EVENTS, Events
+from allsource.storage.model.expected import ANY, Expectation, parse_expected
+from allsource.storage.model.labels import Condition, labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
 from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
 from allsource.storage.model.subscriptions import Types, types_of
+from allsource.storage.model.timers import CancelTimer, SetTimer, cancellations_of, timers_of
 from allsource.storage.model.times import as_microseconds
 
 Consistency: TypeAlias = Literal["linearizable", "local"]
@@ -55,25 +58,85 @@ def stream_appends(
     stream: str | None,
     events: Events | None,
     expected_version: Expectation | None,
+    **options: object,
 ) -> Sequence[Any]:
-    """Convert either form of a repository's `append` arguments to one `StreamAppend` for each stream."""
+    """Convert either form of a repository's `append` arguments to one `StreamAppend` for each stream.
+    `options` are the keywords of a `StreamAppend`."""
     given: dict[str, Any] = {"stream": stream, "events": events, "expected_version": expected_version}
     named = {name: value for name, value in given.items() if value is not None}
+    named.update({name: value for name, value in options.items() if value != ()})
     if not named and not (arguments and isinstance(arguments[0], str)):
         return arguments
     try:
         return [StreamAppend(*arguments, **named)]
     except TypeError:
         raise InvalidRequest(
-            "append takes (stream, events, expected_version), or StreamAppend values"
+            "append takes (stream, events, expected_version), or StreamAppend values with their own labels"
+            " and timers"
         ) from None
 
 
-def packed_parts(argument: str, parts: Iterable[object], *, compress: bool) -> tuple[AppendPart, ...]:
-    """The events for several streams, packed. `argument` is the caller's name for `parts`."""
-    if isinstance(parts, str | bytes) or not isinstance(parts, Iterable):
-        raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(parts)}")
-    return tuple(append_parts(argument, parts, compress=compress))
+def append_request(
+    argument: str,
+    appends: Iterable[object],
+    expected_tag: int | None = None,
+    marks: Iterable[tuple[str, int, int]] = (),
+    fail_if: Condition | None = None,
+    *,
+    compress: bool,
+) -> AppendRequest:
+    """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` is the
+    caller's name for `appends`."""
+    if isinstance(appends, str | bytes) or not isinstance(appends, Iterable):
+        raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(appends)}")
+    if fail_if is not None and not isinstance(fail_if, Condition):
+        raise InvalidRequest(f"fail_if must be a Condition, not {describe_value(fail_if)}")
+    parts: list[AppendPart] = []
+    labels: list[tuple[str, ...]] = []
+    checks: list[StreamCheck] = []
+    timers: list[SetTimer] = []
+    cancelled: list[CancelTimer] = []
+    for number, append in enumerate(appends):
+        if not isinstance(append, tuple | list) or len(append) != 3:
+            raise InvalidRequest(
+                f"{argument}[{number}] must be a StreamAppend, or (stream, events, expected_version),"
+                f" not {describe_value(append)}"
+            )
+        stream, events, expected_version = append
+        own_labels: tuple[str, ...] = ()
+        timers_before = len(timers) + len(cancelled)
+        if isinstance(append, StreamAppend) and vars(append):
+            check_stream_id(stream)
+            own_labels = labels_of("labels", append.labels)
+            timers += timers_of(stream, append.timers)
+            cancelled += cancellations_of(stream, append.cancel_timers)
+        if has_events(events):
+            parts.append(append_part(stream, events, expected_version, compress=compress))
+            labels.append(own_labels)
+            continue
+        check_stream_id(stream)
+        expected = parse_expected(expected_version)
+        if own_labels or (expected == ANY and len(timers) + len(cancelled) == timers_before):
+            raise InvalidRequest(NO_EVENTS)
+        if expected != ANY:
+            checks.append(StreamCheck(stream, expected))
+    request = append_of(tuple(parts), expected_tag, marks)
+    if checks and not (parts or timers or cancelled or request.marks):
+        raise InvalidRequest(NO_EVENTS)
+    if any(labels) or fail_if is not None or checks or timers or cancelled:
+        return request._replace(
+            labels=tuple(labels) if any(labels) else (),
+            condition=fail_if,
+            checks=tuple(checks),
+            timers=tuple(timers),
+            cancelled_timers=tuple(cancelled),
+        )
+    return request
+
+
+def has_events(events: object) -> bool:
+    """False for an empty list of events. Other values are validated when they are packed."""
+    return isinstance(events, str | bytes) or not isinstance(events, Sequence) or len(events) > 0
 
 
 def append_of(
@@ -81,7 +144,7 @@ def append_of(
 ) -> AppendRequest:
     """Build an append of these parts. `partition_of_append` checks that they share a partition."""
     if expected_tag is None and marks == ():  # the common case
-        return new_tuple(AppendRequest, (parts, ANY, (), -1, None))
+        return new_tuple(AppendRequest, (parts, ANY, (), -1, None, 0, (), None, (), (), ()))
     tag = ANY if expected_tag is None else whole_number("expected_tag", expected_tag, 0)
     request = AppendRequest(parts, tag, marks_of(marks))
     if tag != ANY:

@@ -27,7 +27,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.queries import append_of, marks_alone, packed_parts
+from allsource.storage.model.queries import append_request, marks_alone
 from allsource.storage.repository import EventStreamRepository
 from tests.storage.model.pure_log import PureLog
 from tests.storage.repository_backend import RepositoryBackend, new, sharing_a_partition
@@ -82,7 +82,7 @@ def packed(step: Step) -> AppendRequest:
     """The request that a partition's leader would receive."""
     if not step.appends and step.expected_tag is None:
         return marks_alone(PARTITION, step.marks, 32)
-    request = append_of(packed_parts("appends", step.appends, compress=True), step.expected_tag, step.marks)
+    request = append_request("appends", step.appends, step.expected_tag, step.marks, compress=True)
     partition_of_append(request, 32)
     return request
 

@@ -164,7 +164,7 @@ def test_optional_fields_are_omitted_from_the_end() -> None:
 
 @pytest.mark.parametrize(
     "fields",
-    [[14], [4, 0], [2, *ReadStream("s"), True], [5, 14], [12, "ada", 5, 1, [], -1, [], -1, None, 0]],
+    [[99], [4, 0], [2, *ReadStream("s"), True], [5, 99], [12, "ada", 5, 1, *AppendRequest(()), 0]],
 )
 def test_a_request_of_a_later_release_is_refused_and_not_served_in_part(fields: list[object]) -> None:
     newer, other = decode_requests(unpack(packed(Kind.REQUESTS, [7, 1, *fields], [8, 1, 4])))

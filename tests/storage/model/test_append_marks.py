@@ -31,7 +31,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.queries import append_of, marks_alone, packed_parts
+from allsource.storage.model.queries import append_request, marks_alone
 from tests.storage.model.pure_log import (
     PureLog,
     ask,
@@ -265,10 +265,8 @@ def test_an_append_moves_up_to_1024_marks() -> None:
 
 
 def test_marks_from_a_caller_are_parsed() -> None:
-    made = append_of(
-        packed_parts("appends", [("a{t}", events(), "any")], compress=True),
-        7,
-        [("m", 1, 2), Mark("n", 3, 4)],
+    made = append_request(
+        "appends", [("a{t}", events(), "any")], 7, [("m", 1, 2), Mark("n", 3, 4)], compress=True
     )
     assert (made.expected_tag, made.marks) == (7, (Mark("m", 1, 2), Mark("n", 3, 4)))
     assert marks_alone(3, [M], 32).expected_tag == ANY
@@ -276,4 +274,4 @@ def test_marks_from_a_caller_are_parsed() -> None:
         with pytest.raises(InvalidRequest, match=r"marks\[1\] must be a Mark"):
             marks_alone(3, [M, odd], 32)
     with pytest.raises(InvalidRequest, match=r"appends\[0\] must be a StreamAppend"):
-        packed_parts("appends", [("a", events())], compress=True)
+        append_request("appends", [("a", events())], compress=True)

@@ -1,0 +1,100 @@
+"""Labels, the queries that select events by them, and the conditions of appends.
+
+A label is an indexed string that all events of one part of an append share. A query is a list of `Match`
+items, and selects the events that match any of them. The classes are sent on the wire as they are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, NamedTuple, Self
+
+from msgspec import Meta
+
+from allsource.storage.model.arguments import describe_value, whole_number
+from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.events import check_event_type
+from allsource.storage.model.packing import Natural, new_tuple
+from allsource.storage.model.partition import check_name
+
+LABELS_MAX = 32
+"""The most labels of a part, and of an item of a query."""
+MATCH_TYPES_MAX = 256
+"""The most event types in an item of a query."""
+MATCHES_MAX = 64
+"""The most items of a query."""
+
+Labels = Annotated[tuple[str, ...], Meta(max_length=LABELS_MAX)]
+
+
+def labels_of(argument: str, values: object) -> tuple[str, ...]:
+    """The labels that an argument names, each once and in its order. A label follows the rules of a stream
+    id. Raises `InvalidRequest`."""
+    return _unique(argument, values, "labels", lambda label: check_name(label, "a label"), LABELS_MAX)
+
+
+def _unique(
+    argument: str, values: object, plural: str, check: Callable[[object], None], most: int
+) -> tuple[str, ...]:
+    if values is None:
+        return ()
+    if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
+        raise InvalidRequest(f"{argument} must be a list of {plural}, not {describe_value(values)}")
+    unique: dict[str, None] = {}
+    for value in values:
+        check(value)
+        unique[str.__str__(value)] = None  # the plain string in an enum member
+    if len(unique) > most:
+        raise TooLarge(f"{argument} names at most {most} {plural}", limit=most, actual=len(unique))
+    return tuple(unique)
+
+
+class _MatchFields(NamedTuple):
+    labels: Labels
+    types: Annotated[tuple[str, ...], Meta(max_length=MATCH_TYPES_MAX)]
+
+
+class Match(_MatchFields):
+    """An item of a query. An event matches if it has all the `labels`, and one of the `types`. An empty
+    list does not restrict. The constructor raises `InvalidRequest`."""
+
+    __slots__ = ()
+
+    def __new__(cls, labels: Iterable[str] = (), types: Iterable[str] = ()) -> Self:
+        names = _unique("types", types, "event types", check_event_type, MATCH_TYPES_MAX)
+        return new_tuple(cls, (labels_of("labels", labels), names))
+
+
+Query = Annotated[tuple[Match, ...], Meta(max_length=MATCHES_MAX)]
+
+
+def query_of(argument: str, values: Any) -> tuple[Match, ...]:
+    """The items of a query, from one `Match` or several. Raises `InvalidRequest`."""
+    if isinstance(values, Match):
+        return (values,)
+    if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
+        raise InvalidRequest(f"{argument} must be a list of Match, not {describe_value(values)}")
+    query = tuple(values)
+    for number, item in enumerate(query):
+        if not isinstance(item, Match):
+            raise InvalidRequest(f"{argument}[{number}] must be a Match, not {describe_value(item)}")
+    if len(query) > MATCHES_MAX:
+        raise TooLarge(f"{argument} has at most {MATCHES_MAX} items", limit=MATCHES_MAX, actual=len(query))
+    return query
+
+
+class _ConditionFields(NamedTuple):
+    query: Query
+    after: Natural
+
+
+class Condition(_ConditionFields):
+    """The `fail_if` of an append: it fails if an event under its `{tag}` matches any item of `query` and
+    has a tag number above `after`. An empty query matches every event. The constructor raises
+    `InvalidRequest`."""
+
+    __slots__ = ()
+
+    def __new__(cls, query: Match | Iterable[Match], after: int | None = 0) -> Self:
+        number = 0 if after is None else whole_number("after", after, 0)
+        return new_tuple(cls, (query_of("query", query), number))
