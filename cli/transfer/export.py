@@ -69,7 +69,9 @@ _DELETIONS_DENIED = "allsource: deletions are not exported: this user can read t
     show_default=True,
     help="With parquet, FILE is a directory.",
 )
-@click.option("--prefix", type=PREFIX, help="Only events of streams whose names start with this prefix.")
+@click.option(
+    "--prefix", type=PREFIX, multiple=True, help="Only events of streams with this prefix; repeatable."
+)
 @click.option("--tag", type=TAG, help="Only events of the streams with this {tag}.")
 @type_options
 @click.option(
@@ -82,7 +84,7 @@ def export(
     target: Target,
     file: Path,
     form: str,
-    prefix: str | None,
+    prefix: tuple[str, ...],
     tag: str | None,
     types: tuple[str, ...],
     not_types: tuple[str, ...],
@@ -103,9 +105,9 @@ def export(
     `parquet`. The deletions are in FILE.deletions.parquet.
     """
     _check_destination(file, form)
-    given = {"prefix": prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
+    selection = selection_of(None, tag, None, prefix or None, types, not_types)
+    given = {"prefix": selection.prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
     what = {name: value for name, value in given.items() if value}
-    selection = selection_of(None, tag, None, prefix, types, not_types)
     command = Export(selection, start_of(from_), what)
     place = "standard output" if str(file) == "-" else str(file)
     if str(file) == "-" and sys.stdout.isatty():
@@ -428,4 +430,9 @@ def _is_system_event(event: Event) -> bool:
 
 
 def _options(what: dict[str, Any]) -> str:
-    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in what.items()) or "no options"
+    options = [
+        f"--{name.replace('_', '-')} {value}"
+        for name, values in what.items()
+        for value in (values if isinstance(values, list | tuple) else [values])
+    ]
+    return " ".join(options) or "no options"

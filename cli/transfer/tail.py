@@ -45,7 +45,9 @@ Examples:
 @click.argument("stream", required=False)
 @click.option("--tag", type=TAG, help="Events of all streams with this {tag}.")
 @click.option("--partition", type=click.IntRange(0), help="Events of this partition.")
-@click.option("--prefix", type=PREFIX, help="Events of streams whose names start with this prefix.")
+@click.option(
+    "--prefix", type=PREFIX, multiple=True, help="Events of streams with this prefix; repeatable."
+)
 @type_options
 @click.option(
     "-n", "last", type=click.IntRange(0, LAST_MAX), help=f"Start with the last N events. [default: {LAST}]"
@@ -64,7 +66,7 @@ def tail(
     stream: str | None,
     tag: str | None,
     partition: int | None,
-    prefix: str | None,
+    prefix: tuple[str, ...],
     types: tuple[str, ...],
     not_types: tuple[str, ...],
     last: int | None,
@@ -87,7 +89,7 @@ def tail(
     if last is None and from_ is None and after is None:
         last = LAST
     begin = Begin(last, start_of(from_), after or "")
-    selection = selection_of(stream, tag, partition, prefix, types, not_types)
+    selection = selection_of(stream, tag, partition, prefix or None, types, not_types)
     command = Tail(selection, shown_as(selection, as_json=as_json), follow=follow)
     try:
         run_loop(command.run(target, begin))

@@ -106,7 +106,9 @@ class DiallerAdapter:
             request = self._read(request)
         elif isinstance(request, ListStreams) and not self._is_0_2:  # with 0.2, nothing is truncated
             request = request._replace(limit=_WITH_FIRST_VERSIONS + min(request.limit, _LIMIT_MAX))
-        elif isinstance(request, ReadLag) and not LAYOUTS[ReadLag].uses_optional(request):
+        elif isinstance(request, ReadLag) and not LAYOUTS[ReadLag].uses_optional(
+            request._replace(prefixes=())
+        ):
             self._lag_positions.setdefault(request_id, []).append(request.position)
             return ReadPartition(request.partition, NUMBER_MAX, 1, local=request.local, token=request.token)
         if not _is_of_protocol_2(request):
@@ -127,6 +129,8 @@ class DiallerAdapter:
         return request._replace(marks=marks, timestamp_us=None)
 
     def _read(self, read: PageRead) -> PageRead:
+        if isinstance(read, ReadPartition) and read.prefixes:
+            raise self._too_old("select several prefixes")
         if read.history is not None and not read.token:
             token = make_token(addressed_partition(read, self._partition_count), stamped(0, read.history))
             read = read._replace(token=token, history=None)

@@ -41,6 +41,7 @@ from allsource.storage.model.pages import TagPage as TagPage
 from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
+from allsource.storage.model.prefixes import Prefixes
 
 Run = ChunkSlice
 """The released name."""
@@ -118,13 +119,22 @@ class ReadLag(NamedTuple):
     notices: bool = False
     local: bool = False
     token: str = ""
+    prefixes: Prefixes = ()
 
     @classmethod
     def of(cls, partition: int, position: int, wanted: GroupFilter, *, local: bool = False) -> ReadLag:
         """The request for a group's filter. With more types than a read can name, it counts all types."""
         types = wanted.types if len(wanted.types) <= TYPES_MAX else ()
+        not_types = wanted.not_types[:TYPES_MAX]
         return cls(
-            partition, position, wanted.prefix, types, wanted.not_types[:TYPES_MAX], wanted.notices, local
+            partition,
+            position,
+            wanted.prefix,
+            types,
+            not_types,
+            wanted.notices,
+            local,
+            prefixes=wanted.prefixes,
         )
 
 

@@ -71,7 +71,7 @@ def read_of(
     fails unless that is the current one."""
     read = source.read(first, limit)
     if isinstance(read, ReadPartition):
-        read = read._replace(prefix=selection.prefix, notices=selection.notices)
+        read = read._replace(notices=selection.notices).among(selection.prefix)
     not_types = selection.not_types[:TYPES_MAX]  # `span_of` applies the whole filter
     return read._replace(
         types=selection.types, not_types=not_types, local=True, waits=waits, history=history

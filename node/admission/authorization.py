@@ -155,8 +155,13 @@ def _has_nothing(rights: Rights) -> bool:
 
 
 def _read_all(rights: Rights, request: ReadPartition | ListStreams | ReadLag) -> MissingGrant | None:
-    """Check access to all streams with the prefix."""
-    prefix = request.prefix
+    """Check access to all streams with each prefix."""
+    if isinstance(request, ListStreams) or not request.prefixes:
+        return _read_prefix(rights, request.prefix)
+    return next(filter(None, (_read_prefix(rights, prefix) for prefix in request.prefixes)), None)
+
+
+def _read_prefix(rights: Rights, prefix: str) -> MissingGrant | None:
     if prefix[:1] == SYSTEM_PREFIX:
         return _read_all_own(rights, prefix)
     if rights.read_streams.covers_all(prefix):

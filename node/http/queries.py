@@ -26,6 +26,7 @@ from allsource.storage.model.partition import (
     check_stream_id,
     check_tag,
 )
+from allsource.storage.model.prefixes import PREFIXES_MAX, Prefix, prefix_of
 from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000
@@ -72,6 +73,10 @@ PREFIX = Parameter(
     "query",
     "Only events of streams whose ids have this prefix.",
     {"type": "string", "maxLength": STREAM_ID_BYTES_MAX, "pattern": schemas.BEGINNING},
+)
+PREFIXES = PREFIX._replace(
+    about="Only events of streams whose ids have this prefix; may be given several times.",
+    schema={"type": "array", "items": PREFIX.schema, "maxItems": PREFIXES_MAX},
 )
 TIMEOUTS = (
     Parameter(
@@ -219,6 +224,11 @@ class Query:
         text = self._values.get(name, "")
         check_beginning(text, f"query parameter {name!r}")
         return text
+
+    def prefix(self) -> Prefix | None:
+        """`prefix`, which may be given several times; None if it is not given."""
+        given = self._values.getall("prefix", ())
+        return prefix_of(given, "query parameter 'prefix'") if given else None
 
     def expected(self) -> str | int | None:
         """`expected_version`: one of the words, or a version; None if it is not given."""

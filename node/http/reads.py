@@ -35,6 +35,7 @@ from allsource.node.http.queries import (
     NOT_TYPES,
     PARTITION,
     PREFIX,
+    PREFIXES,
     STREAM,
     TIMEOUTS,
     TYPES,
@@ -196,7 +197,7 @@ class ReadRoutes(ServiceRoutes):
             _from("position")._replace(example=2),
             LIMIT,
             _DIRECTION,
-            PREFIX,
+            PREFIXES,
             *_TIMES,
             *_FILTERED,
         ),
@@ -210,10 +211,9 @@ class ReadRoutes(ServiceRoutes):
         query = Query(request)
         read = ReadPartition(
             partition_in(request, self.partitions),
-            prefix=query.beginning("prefix"),
             since_us=max(0, query.moment("since") or 0),
             until_us=until_of(query.moment("until")),
-        )
+        ).among(query.prefix() or "")
         return await self._page(request, read, PartitionPage)
 
     @Operation(

@@ -70,6 +70,7 @@ from allsource.storage.model.partition import (
     partition_of_tag,
     partitions_of,
 )
+from allsource.storage.model.prefixes import check_prefix_fields
 
 SWEEP_S = 0.010
 """How often deadlines are checked and waiting requests retried, while any request is in flight."""
@@ -378,7 +379,9 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
         return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
         check_name(request.name, "a mark")
-    if isinstance(request, ReadPartition | ListStreams | ReadLag):
+    if isinstance(request, ReadPartition | ReadLag):
+        check_prefix_fields(request.prefix, request.prefixes)
+    if isinstance(request, ListStreams):
         check_beginning(request.prefix, "prefix")
     if isinstance(request, ListStreams | ReadStats):
         check_beginning(request.after, "after")

@@ -45,13 +45,14 @@ from allsource.storage.model.groups import (
     DELETED,
     group_exists,
     group_of_stream,
-    is_in_scope,
     mark_of_group,
     parked_stream,
+    prefix_mark,
     scope_mark,
 )
 from allsource.storage.model.history import unstamped
 from allsource.storage.model.partition import GROUPS, POLICY_STREAM, partition_of
+from allsource.storage.model.prefixes import PREFIXES_MAX
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.retention_plan import Expired, GroupPosition, RetentionPlanner, policies_at
 from allsource.storage.model.retention_sizes import RetentionLog
@@ -154,7 +155,7 @@ class GroupPositions:
         `planned`. Uncommitted entries count, because they precede any truncation that is submitted now."""
         generations = {position.group: position.generation for position in planned}
         return any(
-            now.generation != generations.get(now.group) and is_in_scope(stream, now.scope)
+            now.generation != generations.get(now.group) and now.follows(stream)
             for now in (self._position(partition, name, NUMBER_MAX) for name in groups)
         )
 
@@ -164,7 +165,13 @@ class GroupPositions:
             return GroupPosition(group, 0)
         scope = self._store.mark(partition, scope_mark(group), index_max=bound)
         follows = scope.position if scope is not None and scope.generation == mark.generation else 0
-        return GroupPosition(group, mark.position, follows, mark.generation)
+        prefixes = []
+        for number in range(PREFIXES_MAX):
+            prefix = self._store.mark(partition, prefix_mark(group, number), index_max=bound)
+            if prefix is None or prefix.generation != mark.generation:
+                break
+            prefixes.append(prefix.position)
+        return GroupPosition(group, mark.position, follows, mark.generation, prefixes=tuple(prefixes))
 
 
 class _Parked:

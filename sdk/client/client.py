@@ -83,6 +83,7 @@ from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import Consistency
 from allsource.storage.model.retention import (
     RESUMED,
@@ -525,7 +526,7 @@ class Client:
         from_position: int | None = None,
         limit: int | None = PAGE_EVENTS,
         backward: bool = False,
-        prefix: str = "",
+        prefix: str | Iterable[str] = "",
         types: Types = (),
         not_types: Types = (),
         since: datetime | None = None,
@@ -537,9 +538,9 @@ class Client:
         """Read one page of a partition by position, with at most `limit` events.
 
         The read starts at `from_position`, by default at the first event (the newest, if `backward`).
-        `prefix`, `types`, `not_types`, `since` and `until` filter it. A node scans a bounded amount for
-        each page, so a filtered page may be short or empty and still have a next page. The other
-        arguments are as in `read_stream`.
+        `prefix` (one, or a list of which any may match), `types`, `not_types`, `since` and `until` filter
+        it. A node scans a bounded amount for each page, so a filtered page may be short or empty and still
+        have a next page. The other arguments are as in `read_stream`.
         """
         size = queries.limit_of(limit)
         read = queries.partition_read(
@@ -599,7 +600,7 @@ class Client:
         self,
         partitions: Iterable[int] | None = None,
         *,
-        prefix: str = "",
+        prefix: str | Iterable[str] = "",
         types: Types = (),
         not_types: Types = (),
         since: datetime | None = None,
@@ -678,7 +679,7 @@ class Client:
         stream: str | None = None,
         tag: str | None = None,
         partition: int | None = None,
-        prefix: str | None = None,
+        prefix: str | Iterable[str] | None = None,
         types: Types = (),
         not_types: Types = (),
         after: str = "",
@@ -713,7 +714,7 @@ class Client:
         self,
         group: str,
         *,
-        prefix: str | None = None,
+        prefix: str | Iterable[str] | None = None,
         types: Types = (),
         not_types: Types = (),
         start: Start = "beginning",
@@ -782,8 +783,8 @@ class Client:
     def _access(self) -> Access:
         return Access(self, self._feed, self._beat, self._count_lag)
 
-    async def _read_notice(self, partition: int, position: int, prefix: str) -> PartitionEvents:
-        read = ReadPartition(partition, position, 1, prefix=prefix, notices=True)
+    async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents:
+        read = ReadPartition(partition, position, 1, notices=True).among(prefix)
         call = await self._start(read, self._timeout_s)
         return unpacking.partition_events(await call.future, call)
 

@@ -24,6 +24,7 @@ from allsource.cluster.protocol.subscriptions import (
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.pages import TYPES_MAX
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_S = 30.0
@@ -39,13 +40,13 @@ class ClientFeed(ClusterFeed):
         self,
         dispatcher: Callable[[], Dispatcher],
         send: Callable[[PageRead], Awaitable[Call]],
-        prefix: str = "",
+        prefix: Prefix = "",
     ) -> None:
         self._dispatcher = dispatcher
         self._send = send
         self._prefix = prefix
 
-    def among(self, prefix: str) -> ClientFeed:
+    def among(self, prefix: Prefix) -> ClientFeed:
         """Return a feed for the streams with this prefix."""
         return ClientFeed(self._dispatcher, self._send, prefix)
 

@@ -155,7 +155,8 @@ async def collect(
 
 
 def _is_filtered(read: PageRead) -> bool:
-    return bool(read.types or read.not_types or (isinstance(read, ReadPartition) and read.prefix))
+    has_prefix = isinstance(read, ReadPartition) and (read.prefix or read.prefixes)
+    return bool(read.types or read.not_types or has_prefix)
 
 
 async def scan(

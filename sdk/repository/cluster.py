@@ -48,6 +48,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import EntityId
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
 from allsource.storage.subscriptions.subscription import Feed
 
@@ -87,7 +88,7 @@ class _RepositoryClient(Client):
         """The founding id of the cluster; empty until a node has told it."""
         return self._cluster.founding_id
 
-    def feed(self, prefix: str) -> Feed:
+    def feed(self, prefix: Prefix) -> Feed:
         """The source of a subscription to streams with this prefix."""
         return self._feed.among(prefix)
 
@@ -244,7 +245,7 @@ class ClusterRepository(EventStreamRepository):
         )
         return MarkAt(state.position, state.generation, state.index, 0) if state.index else None
 
-    def _feed(self, prefix: str) -> Feed:
+    def _feed(self, prefix: Prefix) -> Feed:
         """Any replica can serve a subscription, so it survives a node failure."""
         return self._link.feed(prefix)
 

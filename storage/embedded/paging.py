@@ -79,7 +79,9 @@ async def merge_by_time(
 
 
 async def _scan_partition(read: ReadPartition, fetch: Fetch) -> AsyncIterator[Event]:
-    last = ReadPartition(read.partition, limit=1, forward=False, prefix=read.prefix, local=read.local)
+    last = ReadPartition(read.partition, limit=1, forward=False, local=read.local).among(
+        read.prefixes or read.prefix
+    )
     end = max((event.position for event in await fetch(last)), default=0)
     while read.from_position <= end and (page := await fetch(read)):
         for event in page:

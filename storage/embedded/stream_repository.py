@@ -79,6 +79,7 @@ from allsource.storage.model.partition import (
     check_name,
     partition_of_tag,
 )
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import Consistency, StreamsRead, checked_partition, page_size
 from allsource.storage.model.retention import (
     Policies,
@@ -583,7 +584,7 @@ class EventStreamRepository(ABC):
         from_position: int | None = None,
         limit: int | None = 1000,
         backward: bool = False,
-        prefix: str = "",
+        prefix: str | Iterable[str] = "",
         types: Types = (),
         not_types: Types = (),
         since: datetime | None = None,
@@ -595,9 +596,9 @@ class EventStreamRepository(ABC):
         """Read up to `limit` events (None: all) of a partition by position, descending if `backward`.
 
         Positions start at 1. By default the read starts at the first event, or at the newest if `backward`.
-        The stream `prefix`, `types` and `not_types` (as in `read_stream`), and `since` and `until` (both
-        inclusive) filter the events. The next page starts at the last event's position plus 1, or minus 1
-        if `backward`.
+        The stream `prefix` (one, or a list of which any may match), `types` and `not_types` (as in
+        `read_stream`), and `since` and `until` (both inclusive) filter the events. The next page starts at
+        the last event's position plus 1, or minus 1 if `backward`.
         """
         partition, size = checked_partition(partition, self.partition_count), page_size(limit)
         read = queries.partition_read(
@@ -671,7 +672,7 @@ class EventStreamRepository(ABC):
         stream: str | None = None,
         tag: str | None = None,
         partition: int | None = None,
-        prefix: str | None = None,
+        prefix: str | Iterable[str] | None = None,
         types: Types = (),
         not_types: Types = (),
         after: str = "",
@@ -697,7 +698,7 @@ class EventStreamRepository(ABC):
         feed = self._feed(selection.prefix)
         return Subscription(feed, selection, after=after, start=start, on_deleted=on_deleted)
 
-    def _feed(self, prefix: str) -> Feed:
+    def _feed(self, prefix: Prefix) -> Feed:
         """The source of a subscription to streams with this prefix."""
         sources = Sources(
             lambda: self.partition_count, self._read_source, self._newest, self._lineage, self._may_lag
@@ -734,7 +735,7 @@ class EventStreamRepository(ABC):
         self,
         partitions: Iterable[int] | None = None,
         *,
-        prefix: str = "",
+        prefix: str | Iterable[str] = "",
         types: Types = (),
         not_types: Types = (),
         since: datetime | None = None,

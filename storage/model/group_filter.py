@@ -17,6 +17,7 @@ import msgspec
 
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import CREATED
+from allsource.storage.model.prefixes import each_prefix
 
 WIDENINGS_MAX = 16
 """How many narrower filters a definition remembers."""
@@ -29,6 +30,8 @@ class GroupFilter(msgspec.Struct, frozen=True):
     types: tuple[str, ...] = ()
     not_types: tuple[str, ...] = ()
     notices: bool = False
+    prefixes: tuple[str, ...] = ()
+    """The prefixes of a group that has several. `prefix` is then what they have in common."""
 
     def matches_type(self, event_type: str) -> bool:
         """Whether events of this type pass."""
@@ -40,10 +43,13 @@ class GroupFilter(msgspec.Struct, frozen=True):
             has_types = all(map(self.matches_type, filter(other.matches_type, other.types)))
         else:
             has_types = not self.types and set(self.not_types) <= set(other.not_types)
-        return has_types and other.prefix.startswith(self.prefix) and self.notices >= other.notices
+        theirs = each_prefix(other.prefixes or other.prefix)
+        has_streams = all(prefix.startswith(self.prefixes or self.prefix) for prefix in theirs)
+        return has_types and has_streams and self.notices >= other.notices
 
     def __str__(self) -> str:
         given = msgspec.json.decode(msgspec.json.encode(self))
+        given["prefix"] = given.pop("prefixes") or self.prefix
         return ", ".join(f"{name}={value!r}" for name, value in given.items() if value) or "all events"
 
 

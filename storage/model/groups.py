@@ -123,8 +123,14 @@ def table_mark(name: str) -> str:
 
 
 def scope_mark(name: str) -> str:
-    """The name of the mark that stores which streams a claim follows (`scope_of`), for retention."""
+    """The name of the mark that stores which streams a claim follows (`scope_of`), for retention. Of
+    several prefixes, it stores what they have in common."""
     return f"{_MARKS}{name}/scope"
+
+
+def prefix_mark(name: str, number: int) -> str:
+    """The name of the mark that stores one of a claim's several prefixes (`scope_of`), counted from 0."""
+    return f"{_MARKS}{name}/prefix/{number}"
 
 
 def scope_of(prefix: str) -> int:

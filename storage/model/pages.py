@@ -20,6 +20,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.history import HISTORY_MAX
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import partition_of, partition_of_tag
+from allsource.storage.model.prefixes import Prefix, Prefixes, prefix_fields
 
 TYPES_MAX = 256
 """Event types that one read may name in `types`, and in `not_types`."""
@@ -63,8 +64,8 @@ class ReadPartition(NamedTuple):
 
     A `from_position` of 0 starts at the first event, or at the newest if the read is backward. `prefix`
     selects streams by the start of their names, and `since_us` events from this time on. With `notices`, a
-    filtered read also returns the deletion records of the streams with the prefix. The other fields are as
-    in `ReadStream`.
+    filtered read also returns the deletion records of the streams with the prefix. `prefixes` narrows
+    `prefix` to several alternatives. The other fields are as in `ReadStream`.
     """
 
     partition: Natural
@@ -81,6 +82,12 @@ class ReadPartition(NamedTuple):
     waits: bool = False
     history: _History | None = None
     notices: bool = False
+    prefixes: Prefixes = ()
+
+    def among(self, prefix: Prefix) -> ReadPartition:
+        """The same read, of the streams with one prefix or with any of several."""
+        common, prefixes = prefix_fields(prefix)
+        return self._replace(prefix=common, prefixes=prefixes)
 
 
 class ReadTag(NamedTuple):

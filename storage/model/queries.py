@@ -37,6 +37,7 @@ from allsource.storage.model.labels import Condition, labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
 from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
+from allsource.storage.model.prefixes import prefix_fields, prefix_of
 from allsource.storage.model.subscriptions import Types, types_of
 from allsource.storage.model.timers import CancelTimer, SetTimer, cancellations_of, timers_of
 from allsource.storage.model.times import as_microseconds
@@ -220,7 +221,7 @@ def partition_read(
     from_position: int | None,
     limit: int,
     backward: bool = False,
-    prefix: str = "",
+    prefix: str | Iterable[str] = "",
     types: Types = (),
     not_types: Types = (),
     since: datetime | None = None,
@@ -229,19 +230,20 @@ def partition_read(
     token: str = "",
 ) -> ReadPartition:
     """Build a partition read. The caller checks that the store has the partition."""
-    check_beginning(prefix, "prefix")
+    common, prefixes = prefix_fields(prefix_of(prefix))
     return ReadPartition(
         whole_number("partition", partition, 0),
         0 if from_position is None else _start("from_position", from_position),
         limit,
         not flag("backward", backward),
-        prefix,
+        common,
         types_of("types", types),
         types_of("not_types", not_types),
         0 if since is None else max(0, as_microseconds(since)),
         0 if until is None else until_of(as_microseconds(until)),
         is_local(consistency),
         text("token", token),
+        prefixes=prefixes,
     )
 
 

@@ -41,6 +41,12 @@ class GroupPosition(NamedTuple):
     """The generation of its mark. Within one generation, the scope stays and the position only grows."""
     parked: Mapping[str, Sequence[int]] = {}
     """By stream, the versions of its parked events, ascending."""
+    prefixes: tuple[int, ...] = ()
+    """If it has several prefixes, the scope of each."""
+
+    def follows(self, stream: str) -> bool:
+        """Whether the group may need the events of this stream."""
+        return any(is_in_scope(stream, scope) for scope in self.prefixes or (self.scope,))
 
 
 class Expired(NamedTuple):
@@ -219,7 +225,7 @@ class _LiveVersions:
             at = bisect_left(versions, first)
             if at < len(versions) and versions[at] < allowed:
                 allowed, held_by, is_parked = versions[at], group.group, True
-        slowest = next((group for group in limits.groups if is_in_scope(self._name, group.scope)), None)
+        slowest = next((group for group in limits.groups if group.follows(self._name)), None)
         if slowest and (unhandled := self._first_after(slowest.position, allowed)) < allowed:
             allowed, held_by, is_parked = unhandled, slowest.group, False
         events, held = allowed - first, before - allowed

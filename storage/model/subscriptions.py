@@ -28,12 +28,12 @@ from allsource.storage.model.notices import Notice, is_record
 from allsource.storage.model.pages import TYPES_MAX, PageRead, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.partition import (
     SYSTEM_PREFIX,
-    check_beginning,
     check_stream_id,
     check_tag,
     partition_of,
     partition_of_tag,
 )
+from allsource.storage.model.prefixes import Prefix, each_prefix, prefix_of
 from allsource.storage.model.printable import pluralize
 
 Types: TypeAlias = Iterable[str] | None
@@ -72,7 +72,7 @@ class Selection(NamedTuple):
     stream: str = ""
     tag: str = ""
     partition: int = -1
-    prefix: str = ""
+    prefix: Prefix = ""
     types: tuple[str, ...] = ()
     not_types: tuple[str, ...] = ()
     notices: bool = False
@@ -97,7 +97,8 @@ class Selection(NamedTuple):
     @property
     def hides_records(self) -> bool:
         """Whether its sources can hold deletion records that the subscriber did not ask for."""
-        return not (self.notices or self.stream or self.tag or self.prefix[:1] == SYSTEM_PREFIX)
+        is_system = each_prefix(self.prefix)[0].startswith(SYSTEM_PREFIX)
+        return not (self.notices or self.stream or self.tag or is_system)
 
     def matches(self, event: Event) -> bool:
         """Whether an event of its sources is wanted."""
@@ -115,7 +116,7 @@ def selection_of(
     stream: str | None,
     tag: str | None,
     partition: int | None,
-    prefix: str | None,
+    prefix: str | Iterable[str] | None,
     types: Types,
     not_types: Types,
     *,
@@ -132,8 +133,6 @@ def selection_of(
         check_stream_id(stream)
     if tag is not None:
         check_tag(tag)
-    if prefix is not None:
-        check_beginning(prefix, "prefix")
     if flag("notices", notices) and (stream is not None or tag is not None):
         raise InvalidRequest(
             "a subscription to a stream or tag cannot deliver notices, which have no version or tag number;"
@@ -143,7 +142,7 @@ def selection_of(
         stream or "",
         tag or "",
         -1 if partition is None else whole_number("partition", partition, 0),
-        prefix or "",
+        "" if prefix is None else prefix_of(prefix),
         types_of("types", types, types_max),
         types_of("not_types", not_types),
         notices,

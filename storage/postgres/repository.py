@@ -260,7 +260,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
             column = "position"
             where.add("partition_id = {}", read.partition)
             where.period(column, read.since_us, read.until_us)
-            if read.prefix:
+            if read.prefixes:
+                where.add("stream_id ^@ ANY ({}::text[])", list(read.prefixes))
+            elif read.prefix:
                 where.add("starts_with(stream_id, {})", read.prefix)
             if not records and read.prefix[:1] != SYSTEM_PREFIX:
                 where.require(_IS_LISTED)

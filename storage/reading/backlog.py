@@ -75,9 +75,10 @@ class Backlog:
         stream, skip = part.stream, max(0, position - located.first_position)
         if not part.chunks or skip >= part.count:
             return 0
+        prefix = wanted.prefixes or wanted.prefix
         if stream.startswith(DELETIONS) and (wanted.notices or wanted.prefix[:1] != SYSTEM_PREFIX):
-            return int(wanted.notices and subject_of(entry, located, wanted.prefix) != "")
-        if not stream.startswith(wanted.prefix):
+            return int(wanted.notices and subject_of(entry, located, prefix) != "")
+        if not stream.startswith(prefix):
             return 0
         if self._deletions is not None:
             skip = max(skip, self._deletions.state_of(stream).first_version - part.first_version)

@@ -11,6 +11,7 @@ from collections.abc import Collection
 from allsource.storage.model.deletions import record_in
 from allsource.storage.model.entry import Entry, LocatedPart, Part
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.prefixes import Prefix
 
 
 class Filter:
@@ -22,7 +23,7 @@ class Filter:
         self,
         types: Collection[str] = (),
         not_types: Collection[str] = (),
-        prefix: str = "",
+        prefix: Prefix = "",
         notices: bool = False,
     ) -> None:
         self._types = frozenset(types)
@@ -47,7 +48,7 @@ class Filter:
         return self._notices and subject_of(entry, located, self._prefix) != ""
 
 
-def subject_of(entry: Entry, located: LocatedPart, prefix: str = "") -> str:
+def subject_of(entry: Entry, located: LocatedPart, prefix: Prefix = "") -> str:
     """The stream that a deletion record concerns, if it has the prefix. Empty for any other part. Raises
     `Corrupt`."""
     part = located.part

@@ -28,6 +28,7 @@ from allsource.storage.model.pages import (
     TagPage,
 )
 from allsource.storage.model.partition import POLICY_STREAM, SYSTEM_PREFIX
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
 from allsource.storage.reading.committed import info_of, is_until, last_of, newest_slice
@@ -247,9 +248,8 @@ class LogReader:
         """A page of the partition's events, forward or backward from a position."""
         partition, wanted = request.partition, request.from_position
         last = self.last_position(partition, bound)
-        page = self._page(
-            partition, request, self.deletions.at(partition, bound), request.prefix, request.notices
-        )
+        prefix = request.prefixes or request.prefix
+        page = self._page(partition, request, self.deletions.at(partition, bound), prefix, request.notices)
         scan = Scan(
             self._log,
             self._entries,
@@ -270,7 +270,7 @@ class LogReader:
         partition: int,
         request: PageRead,
         deletions: DeletionView | None,
-        prefix: str = "",
+        prefix: Prefix = "",
         notices: bool = False,
     ) -> PageBuilder:
         wanted = EVERYTHING

@@ -483,3 +483,18 @@ def test_a_reader_exports_the_deletions_of_its_streams_and_no_placeholders(start
         assert [record.json()["stream"] for record in records] == streams[::-1]
         with pytest.raises(AccessDenied):
             ada.read_stream(deletions_stream(0, 1), backward=True, types=["$StreamDeleted"])
+
+
+def test_tail_and_export_take_several_prefixes(source):
+    for number, stream in enumerate(("a", "ab", "b", "c")):
+        source.add(stream, number)
+    prefixes = ["--prefix", "c", "--prefix", "a"]
+    _, printed = source.run("tail", "--json", *prefixes)
+    assert sorted(json.loads(line)["stream"] for line in printed.splitlines()) == ["a", "ab", "c"]
+    source.export(*prefixes)
+    for stream in ("b", "c"):
+        source.db.delete(stream)
+    source.export(*prefixes[2:], *prefixes[:2])  # the same selection, so it resumes
+    lines = source.file.read_text()
+    assert (lines.count('"b"'), lines.count('"ab"'), lines.count('"c"')) == (0, 1, 3)
+    assert source.run("export", source.file, *prefixes[:2])[0] != 0

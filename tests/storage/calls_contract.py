@@ -198,6 +198,21 @@ class CallsContract:
 
     # -- reading
 
+    async def test_several_prefixes_select_each_event_once(self, api: Any, names: Names) -> None:
+        other, partition = f"x{names.prefix}", names.partition
+        await fill(api, names)
+        for stream in (other, names.a):
+            await api.append(stream, NewEvent.json("Red"))
+        stored = await listed(api.read_tag(names.tag))
+        for prefixes in ([other, names.b], [names.a, names.prefix, names.a], [names.a, f"{names.b}%"]):
+            wanted = [event for event in stored if event.stream.startswith(tuple(prefixes))]
+            read = api.read_partition(partition, prefix=prefixes, limit=None, backward=True)
+            assert await listed(read) == wanted[::-1], prefixes
+            assert await listed(api.scan([partition], prefix=iter(prefixes), page=2)) == wanted, prefixes
+            async with api.subscribe(partition=partition, prefix=prefixes) as subscription:
+                events = aiter(subscription)
+                assert [await anext(events) for _ in wanted] == wanted, prefixes
+
     async def test_type_filters_select_the_same_events_in_every_read(self, api: Any, names: Names) -> None:
         """An empty list is no filter: a reader would otherwise skip every event without an error."""
         stored, partition, prefix = await fill(api, names), names.partition, names.prefix
@@ -336,7 +351,7 @@ class CallsContract:
             "page": [0, None],
             "partition": [32, -1],
             "partitions": [5, [32], ["0"]],
-            "prefix": [5, "a\n"],
+            "prefix": [5, "a\n", b"a", [], ["a", 5], ["a", "$"], [f"{n:02}" for n in range(65)]],
             "since": ["now"],
             "timeout_s": [0, "5", 601],
             "token": [5, None, "x", f"{(partition + 1) % 32}:1"],

@@ -24,6 +24,9 @@ class StoredFilter(TypedDict):
     types: list[str]
     not_types: list[str]
     notices: bool
+    prefixes: Annotated[
+        list[str], Meta(description="If there are several; `prefix` is then their common start.")
+    ]
 
 
 class GroupSummary(TypedDict):

@@ -26,6 +26,7 @@ from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import RequestSource
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_MS = 30_000
@@ -60,7 +61,7 @@ class ServiceFeed(ClusterFeed):
         partitions: int,
         context: ConnectionContext,
         user_admission: UserAdmission,
-        prefix: str = "",
+        prefix: Prefix = "",
     ) -> None:
         """`user_admission` admits the subscriber's reads. `prefix` selects the subscribed streams."""
         self.partition_count = partitions

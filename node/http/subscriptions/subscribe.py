@@ -16,7 +16,7 @@ from allsource.node.http.callers import Caller, Callers, caller_of
 from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import error_body
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
-from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIX, TYPES, Query
+from allsource.node.http.queries import NOT_TYPES, PARTITION, PREFIXES, TYPES, Query
 from allsource.node.http.submission import EVENT_ENVELOPE_BYTES
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.node.http.subscriptions.transports import (
@@ -43,7 +43,7 @@ SELECTION = (
     Parameter("stream", "query", "Only events of this stream.", schemas.NAME),
     Parameter("tag", "query", "Only events of the streams with this `{tag}`.", schemas.TAG),
     PARTITION._replace(place="query", about="Only events of this partition.", example=None),
-    PREFIX,
+    PREFIXES,
     TYPES,
     NOT_TYPES,
 )
@@ -279,7 +279,7 @@ def _selection_in(query: Query) -> Selection:
         query.optional("stream"),
         query.optional("tag"),
         int(partition) if partition else None,
-        query.optional("prefix"),
+        query.prefix(),
         query.types("type"),
         query.types("not_type"),
         notices=query.flag("notices"),

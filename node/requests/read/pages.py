@@ -57,7 +57,9 @@ class Pages(LogReader):
 
     def _lag(self, request: ReadLag, bound: int) -> Lag:
         partition = request.partition
-        wanted = GroupFilter(request.prefix, request.types, request.not_types, request.notices)
+        wanted = GroupFilter(
+            request.prefix, request.types, request.not_types, request.notices, request.prefixes
+        )
         backlog = Backlog(self._log, partition, bound, self.deletions.at(partition, bound), wanted)
         last = self.last_position(partition, bound)
         count = backlog.count(request.position + 1, last)

@@ -25,11 +25,13 @@ from allsource.storage.model.groups import (
     deleted_mark,
     mark_of_group,
     parking_mark,
+    prefix_mark,
     scope_mark,
     scope_of,
     skip_mark,
     table_mark,
 )
+from allsource.storage.model.prefixes import Prefix, prefix_fields
 
 _ENDED = ATTEMPTS_BASE - 1
 """In place of the number of attempts: the last attempt finished."""
@@ -66,7 +68,7 @@ async def claim(
     partition: int,
     table: Table | None,
     begin: Callable[[], Awaitable[int]],
-    prefix: str = "",
+    prefix: Prefix = "",
     *,
     above: int = 0,
     check_new: Callable[[], Awaitable[None]] | None = None,
@@ -98,8 +100,12 @@ async def claim(
         parking = Mark(parking_mark(group), random.getrandbits(48), generation)
         taken = [Mark(mark_of_group(group), position, generation), Mark(claim_mark(group), 0, generation)]
         kind = Mark(table_mark(group), int(table is not None), generation)
-        scope = Mark(scope_mark(group), scope_of(prefix), generation)
-        await marks.move_marks(partition, [*taken, parking, kind, scope, *others])
+        common, prefixes = prefix_fields(prefix)
+        scope = [Mark(scope_mark(group), scope_of(common), generation)]
+        scope += [
+            Mark(prefix_mark(group, n), scope_of(each), generation) for n, each in enumerate(prefixes)
+        ]
+        await marks.move_marks(partition, [*taken, parking, kind, *scope, *others])
         return parking
 
     is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)

@@ -12,6 +12,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.groups import check_group
+from allsource.storage.model.prefixes import prefix_fields
 from allsource.storage.model.subscriptions import Selection
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, check_on_deleted, check_start
 
@@ -98,7 +99,8 @@ class Options(NamedTuple):
     def filter(self) -> GroupFilter:
         """The selection as a group stores it."""
         selection = self.selection
-        return GroupFilter(selection.prefix, selection.types, selection.not_types, selection.notices)
+        common, prefixes = prefix_fields(selection.prefix)
+        return GroupFilter(common, selection.types, selection.not_types, selection.notices, prefixes)
 
     def check(self) -> Options:
         """Raise `InvalidRequest` unless the options are valid together."""

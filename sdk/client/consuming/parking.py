@@ -33,6 +33,7 @@ from allsource.storage.model.events import Event, Events, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.subscriptions.group_records import links_that_count
 from allsource.storage.subscriptions.subscription import OnDeleted
 
@@ -61,7 +62,7 @@ class Parking:
         given_up: asyncio.Event | None = None,
         *,
         partition: int = 0,
-        prefix: str = "",
+        prefix: Prefix = "",
         on_deleted: OnDeleted = "skip",
     ) -> None:
         self._on_deleted = on_deleted

@@ -10,6 +10,7 @@ from allsource.client.unpacking import PartitionEvents, StreamEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.prefixes import Prefix
 from allsource.storage.subscriptions.group_control import CountLag
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
@@ -39,7 +40,7 @@ class ConsumerStore(Protocol):
         prefix: str = "",
     ) -> PartitionEvents: ...
 
-    async def _read_notice(self, partition: int, position: int, prefix: str) -> PartitionEvents: ...
+    async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents: ...
 
     async def read_stream(
         self, stream: str, *, limit: int = 100, backward: bool = False

@@ -60,6 +60,11 @@ def test_a_filter_covers_another_exactly_if_it_passes_all_its_events():
 
     for one, other in itertools.product(filters, filter(passed, filters)):
         assert one.covers(other) == (passed(one) >= passed(other)), (one, other)
+    both = GroupFilter(prefixes=("a", "b"))
+    assert GroupFilter().covers(both)
+    assert both.covers(GroupFilter(prefixes=("ab", "b")))
+    assert not any(both.covers(other) for other in (GroupFilter(), GroupFilter(prefixes=("a", "c"))))
+    assert not GroupFilter("a").covers(both)
     assert GroupFilter(notices=True).covers(GroupFilter())
     assert not GroupFilter().covers(GroupFilter(notices=True))
 

@@ -45,6 +45,18 @@ async def test_events_come_as_they_are_appended(http: aiohttp.ClientSession) -> 
         assert await follower.events(2) == [3, {"lines": "a\nb"}]
 
 
+async def test_prefix_can_be_repeated(http: aiohttp.ClientSession) -> None:
+    for number, stream in enumerate(("a{t}", "b{t}", "ab{t}", "c{t}")):
+        await append(http, stream, number)
+    wanted = [("prefix", "c"), ("prefix", "a"), ("prefix", "ab")]
+    async with http.get("/v1/subscribe", params=wanted) as answer:
+        assert await Follower(answer).events(3) == [0, 2, 3]
+    async with http.get("/v1/tags/t/events") as answer:
+        partition = (await answer.json())["partition"]
+    async with http.get(f"/v1/partitions/{partition}/events", params=wanted) as answer:
+        assert [event["data"] for event in (await answer.json())["events"]] == [0, 2, 3]
+
+
 async def test_a_subscription_resumes_where_the_connection_broke(http: aiohttp.ClientSession) -> None:
     for number in range(10):
         await append(http, f"s{number}", number, type="Odd" if number % 2 else "Even")

@@ -21,6 +21,7 @@ from allsource.storage.model.groups import (
     REPLAYED,
     mark_of_group,
     parked_stream,
+    prefix_mark,
     scope_mark,
     scope_of,
 )
@@ -177,6 +178,23 @@ async def test_a_group_holds_retention_back_and_every_node_names_it():
         await append(cluster, "$group/billing", kind=DELETED)
         await settles_at(15)
         await until(lambda: not any(one.retention.holds for one in members))
+
+
+async def test_a_group_with_several_prefixes_holds_back_only_their_streams():
+    followed, other = streams_in(2, 1, prefix="ma")[0], streams_in(2, 1, prefix="mb")[0]
+    async with Cluster(3) as cluster:
+        await append(cluster, "$group/billing", kind=CREATED)
+        marks = [Mark(mark_of_group("billing"), 0, 1), Mark(scope_mark("billing"), scope_of(""), 1)]
+        marks += [Mark(prefix_mark("billing", n), scope_of(each), 1) for n, each in enumerate(["a", "ma"])]
+        await ask(cluster, AppendRequest((), marks=tuple(marks), partition=2))
+        for stream in (followed, other):
+            await append(cluster, stream, 10)
+        await set_policy(cluster, max_count=1)
+        await begin_at(cluster, [other], 10)
+        await apply_now(cluster)
+        assert await first_versions(cluster, [followed]) == {1}
+        await move_group(cluster, 0, 2, "mb")  # a later claim with one prefix
+        await begin_at(cluster, [followed], 10)
 
 
 async def move_group(cluster, position, generation, prefix="m"):

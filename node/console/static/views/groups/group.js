@@ -83,12 +83,13 @@ function summaryOf(group) {
     group.status in MEANINGS && h("p", { class: "muted" }, MEANINGS[group.status]));
 }
 
-function filterOf({ prefix, types, not_types: excluded, notices }) {
+function filterOf({ prefix, prefixes, types, not_types: excluded, notices }) {
   const list = (names) => names.map((one, at) => [at > 0 && ", ", h("span", { class: "mono" }, name(one))]);
+  const starts = prefixes?.length ? prefixes : [prefix];
   return [
     types.length ? ["the types ", list(types)] : "all types",
     excluded.length > 0 && [" except ", list(excluded)],
-    prefix ? [" in streams that begin with ", list([prefix])] : " in all streams",
+    starts[0] ? [" in streams that begin with ", list(starts)] : " in all streams",
     notices && ", and notices of deletions",
   ];
 }

@@ -1,0 +1,73 @@
+"""The stream prefixes of a reader, which selects the streams that begin with any of them.
+
+A request or a stored filter has two fields for them. `prefix` is what all the streams begin with, and
+`prefixes` lists the alternatives if there are several.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, TypeAlias
+
+from msgspec import Meta
+
+from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.partition import SYSTEM_PREFIX, check_beginning
+
+PREFIXES_MAX = 64
+"""Prefixes that one reader may name."""
+
+Prefix: TypeAlias = str | tuple[str, ...]
+"""One prefix, or several in ascending order of which none begins with another. `str.startswith` takes
+both."""
+Prefixes = Annotated[tuple[str, ...], Meta(max_length=PREFIXES_MAX)]
+
+
+def prefix_of(given: str | Iterable[str], name: str = "prefix") -> Prefix:
+    """Validate an argument, and drop the prefixes that a shorter one covers. Raises `InvalidRequest`."""
+    if isinstance(given, str):
+        check_beginning(given, name)
+        return given
+    if isinstance(given, bytes | bytearray) or not isinstance(given, Iterable):
+        raise InvalidRequest(f"{name} must be a string or a list of strings, not {describe_value(given)}")
+    prefixes = list(given)
+    for prefix in prefixes:
+        check_beginning(prefix, name)
+    if not prefixes:
+        raise InvalidRequest(f'{name} is an empty list: name at least one, or "" for all streams')
+    if (count := len(set(prefixes))) > PREFIXES_MAX:
+        raise TooLarge(f"{name} names at most {PREFIXES_MAX} prefixes", limit=PREFIXES_MAX, actual=count)
+    if len({prefix.startswith(SYSTEM_PREFIX) for prefix in prefixes}) > 1:
+        raise InvalidRequest(f"{name} names both system streams and others: use a reader for each kind")
+    kept: list[str] = []
+    for prefix in sorted(prefixes):
+        if not (kept and prefix.startswith(kept[-1])):
+            kept.append(prefix)
+    return kept[0] if len(kept) == 1 else tuple(kept)
+
+
+def prefix_fields(prefix: Prefix) -> tuple[str, tuple[str, ...]]:
+    """The values of the fields `prefix` and `prefixes`."""
+    return (prefix, ()) if isinstance(prefix, str) else (_common_start(prefix), prefix)
+
+
+def check_prefix_fields(prefix: str, prefixes: tuple[str, ...]) -> None:
+    """Raise `InvalidRequest` unless a request's two fields are valid, and agree."""
+    check_beginning(prefix, "prefix")
+    if prefixes:
+        prefix_of(prefixes, "prefixes")
+        if prefix != _common_start(prefixes):
+            raise InvalidRequest("prefix must be the longest beginning that all prefixes have in common")
+
+
+def _common_start(prefixes: tuple[str, ...]) -> str:
+    common, last = min(prefixes), max(prefixes)
+    while not last.startswith(common):
+        common = common[:-1]
+    return common
+
+
+def each_prefix(prefix: Prefix) -> tuple[str, ...]:
+    """The prefixes as a tuple, even if there is only one."""
+    return (prefix,) if isinstance(prefix, str) else prefix
