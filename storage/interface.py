@@ -14,8 +14,8 @@
   killed process wrote but did not sync. A replica treats all that it finds as durable.
 * **One extra partition.** Partitions are numbered 0 to `partition_count`, inclusive. The last is the
   control partition, which holds the stream `$cluster` (`model.partition`).
-* **Indexes match the log.** Stream heads, event ids, the version index, tag numbers and marks always equal
-  a replay of the log, even after a truncation.
+* **Indexes match the log.** Stream heads, event ids, the version index, tag numbers, labels and marks
+  always equal a replay of the log, even after a truncation.
 * **Gaps.** A gap entry stands for several indexes (`model.entry`). Every lookup of one of them returns the
   gap. The stored entries cover each index and each position exactly once. After a gap or a filler, a
   stream's versions and a tag's numbers may skip ahead.
@@ -141,6 +141,16 @@ class Storage(Protocol):
         ...
 
     @property
+    def has_labels(self) -> bool:
+        """Likewise for log format 4 (`Entry.has_labels`)."""
+        ...
+
+    @property
+    def log_format_max(self) -> int:
+        """The newest log format that it can store. A node reports this to its peers."""
+        ...
+
+    @property
     def no_checkpoints(self) -> str:
         """Why this backend cannot create checkpoints, and what to do instead. Empty if it can."""
         ...
@@ -239,6 +249,14 @@ class Storage(Protocol):
         self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
     ) -> list[TagSlice]:
         """Like `slices`, for a tag, starting with the slice that holds `from_number`."""
+        ...
+
+    def label_slices(
+        self, partition: int, label: str, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        """Like `tag_slices`, for the tag's parts that have this label. With the tag "", it covers the whole
+        partition, and the numbers are positions. A deleted or erased part is listed until it is scavenged.
+        """
         ...
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:

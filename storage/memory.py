@@ -19,10 +19,17 @@ from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import Entry, Place
+from allsource.storage.model.entry import FORMAT_WITH_LABELS, Entry, Place
 from allsource.storage.model.errors import CheckpointsUnsupported, Corrupt, StorageFault
 from allsource.storage.model.identity import Identity
-from allsource.storage.model.index_rows import Index, MemoryIndexes, Row, removed_rows, rows_of
+from allsource.storage.model.index_rows import (
+    Index,
+    MemoryIndexes,
+    Row,
+    label_digest,
+    removed_rows,
+    rows_of,
+)
 from allsource.storage.model.log import (
     HardState,
     MarkAt,
@@ -53,12 +60,14 @@ class _Undo(NamedTuple):
 class MemoryStorage:
     """A `Storage` that keeps logs and indexes in memory."""
 
+    log_format_max = FORMAT_WITH_LABELS
+
     def __init__(
         self, *, cluster_id: str = "", node_id: str = "", partition_count: int = PARTITION_COUNT
     ) -> None:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
-        self.has_deletions = False
+        self.has_deletions = self.has_labels = False
         self._logs = [_MemoryLog(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: deque[list[_Undo]] = deque()
@@ -83,6 +92,7 @@ class MemoryStorage:
             )
             for entry in write.entries:
                 self.has_deletions |= entry.needs_deletions
+                self.has_labels |= entry.has_labels
         self._unsynced.append(undo)
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
@@ -194,6 +204,12 @@ class MemoryStorage:
         self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
     ) -> list[TagSlice]:
         slices = self._log(partition).tags.get(tag, [])
+        return _page(slices, from_number, forward=forward, slices_max=slices_max)
+
+    def label_slices(
+        self, partition: int, label: str, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        slices = self._log(partition).labels.get(label_digest(label, tag), [])
         return _page(slices, from_number, forward=forward, slices_max=slices_max)
 
     def streams(

@@ -65,7 +65,8 @@ def _lower_class(name: str, cls: ast.ClassDef, lines: _ModuleText) -> None:
     bases = [ast.unparse(base) for base in cls.bases]
     fields = [statement for statement in cls.body if isinstance(statement, ast.AnnAssign)]
     options = [ast.unparse(keyword) for keyword in cls.keywords]
-    if options and bases != ["NativeStruct"] and (bases, options) != (["PackedStruct"], ["frozen=True"]):
+    is_packed = bases in (["PackedStruct"], ["Part"])
+    if options and bases != ["NativeStruct"] and not (is_packed and options == ["frozen=True"]):
         raise ValueError(f"{name}: mypyc drops {', '.join(options)}; inherit it (storage.model.structs)")
     if name in INTERPRETED or any(base.endswith(("Error", "Exception")) for base in bases):
         lines.put_above(cls, "@interpreted")
@@ -75,7 +76,7 @@ def _lower_class(name: str, cls: ast.ClassDef, lines: _ModuleText) -> None:
         lines.put_above(cls, "@mypyc_attr(acyclic=True)")
     elif bases == ["NativeStruct"]:
         _lower_struct(cls, fields, lines)
-    elif bases in (["msgspec.Struct"], ["PackedStruct"], ["NamedTuple"]):
+    elif is_packed or bases in (["msgspec.Struct"], ["NamedTuple"]):
         for field in fields:
             if isinstance(field.annotation, ast.BinOp) and bases != ["NamedTuple"]:
                 raise ValueError(f"{name}: mypyc turns a union into `type`, which msgspec cannot decode")

@@ -18,9 +18,11 @@ _PLAIN_1, _CHECKPOINT_1 = 1, 2
 """The same in log format 1."""
 _WITH_DELETIONS = 2
 """Added to the first two once the store holds a record of log format 3."""
+_WITH_LABELS = 4
+"""Likewise for log format 4."""
 _SWITCHING = 100
 """Higher than any release reads, so that none opens a database whose files are being replaced."""
-FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _CHECKPOINT + _WITH_DELETIONS
+FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _CHECKPOINT + _WITH_DELETIONS + _WITH_LABELS
 _MAGIC = "allsource"
 FORMAT, FORMAT_NEW = "FORMAT", "FORMAT.new"
 MIGRATED = "MIGRATED"
@@ -66,6 +68,8 @@ class Format:
     """Stored as part of the `format` field."""
     has_deletions: bool = False
     """Also part of the `format` field, so that older releases refuse the store."""
+    has_labels: bool = False
+    """Likewise."""
 
     @property
     def source(self) -> str:
@@ -79,6 +83,8 @@ class Format:
         value = {**asdict(self), "format": _PLAIN if self.checkpoint is None else _CHECKPOINT}
         if value.pop("has_deletions"):
             value["format"] += _WITH_DELETIONS
+        if value.pop("has_labels"):
+            value["format"] += _WITH_LABELS
         if value.pop("layout") is Layout.SWITCHING:
             value["format"] = _SWITCHING
         if self.checkpoint is None:
@@ -108,6 +114,9 @@ def read_format(directory: Path) -> Format | None:
             found=version,
             supported=FORMAT_VERSION,
         )
+    has_labels = _CHECKPOINT + _WITH_DELETIONS < version <= FORMAT_VERSION
+    if has_labels:
+        version -= _WITH_LABELS
     has_deletions = _CHECKPOINT < version <= FORMAT_VERSION
     if has_deletions:
         version -= _WITH_DELETIONS
@@ -119,7 +128,7 @@ def read_format(directory: Path) -> Format | None:
             value["checkpoint"] = CheckpointMark(**value["checkpoint"])
         elif "checkpoint" in value:
             raise TypeError(f"format {version} has no checkpoints")
-        return Format(**value, layout=layout, has_deletions=has_deletions)
+        return Format(**value, layout=layout, has_deletions=has_deletions, has_labels=has_labels)
     except (TypeError, KeyError) as error:
         raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error
 

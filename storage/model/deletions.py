@@ -123,6 +123,11 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         at = bisect_left(self.erased, first, key=itemgetter(1))
         return at < len(self.erased) and self.erased[at][0] <= last
 
+    def blanks_all(self, first: int, last: int) -> bool:
+        """Whether every version from `first` to `last` is deleted or erased."""
+        first = max(first, self.first_version)
+        return first > last or any(low <= first and last <= high for low, high in self.erased)
+
     def blanked(self, chunk: Chunk, first_version: int) -> Chunk:
         """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
         if that changes nothing. Raises `Corrupt`."""

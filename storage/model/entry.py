@@ -3,9 +3,9 @@
 A record is a fixed header, the heads, and the chunks, big-endian::
 
     crc32          u32   of everything after it up to the end of the heads
-    format         u8    2, or 3 for a record that holds a deletion or that scavenging wrote
+    format         u8    2; 3 for a record that holds a deletion or that scavenging wrote; 4 with labels
     kind           u8    EVENTS, NOOP, CONFIG or GAP; others are rejected, not skipped
-    flags          u8    0
+    flags          u8    0, or 1 for a record of format 4 that would have format 3 without its labels
     partition      u16
     term           u64
     index          u64   from 1; for a GAP, the last index that it stands for
@@ -22,6 +22,7 @@ A record is a fixed header, the heads, and the chunks, big-endian::
 
     append = [[part, ...], [mark, ...]]
     part   = [stream, first_version, count, first_id, first_tag_number, [type, ...], [chunk, ...]]
+             and a last element [label, ...] if it has labels
     chunk  = [count, raw_size, stored_size, codec, crc32]
     mark   = [name, position, generation]
 
@@ -33,6 +34,8 @@ and a reader only the chunks that it returns.
 Format 3 adds what `scavenge` leaves behind. A *hollow* part has no chunks: its events are deleted. A
 *filler* is a hollow part without a stream, which only occupies positions. A *gap* stands for a run of
 committed entries of one term that hold nothing any more.
+
+Format 4 adds labels, and only a record with a labelled part has it. A hollow part has no labels.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
 leader. A follower decodes the heads, which its indexes need, never the events.
@@ -87,8 +90,12 @@ _KINDS = frozenset((EVENTS, NOOP, CONFIG))
 FORMAT = 2
 FORMAT_WITH_DELETIONS = 3
 """Only the records that need it have this format, so older releases can read a log without deletions."""
+FORMAT_WITH_LABELS = 4
+"""The newest format. Here too, only the records that need it have it."""
+_WITH_DELETIONS = 1
+"""The only flag."""
 GAP_POSITIONS_MAX = (1 << 32) - 1
-_FORMAT_AT, _KIND_AT = 4, 5
+_FORMAT_AT, _KIND_AT, _FLAGS_AT = 4, 5, 6
 _FIRST_INDEX = struct.Struct(">Q")
 _NO_ID = bytes(16)
 _HEADER = struct.Struct(">IBBBHQQQIQI")
@@ -115,6 +122,8 @@ _Number = Annotated[int, msgspec.Meta(ge=1, lt=NUMBERS_END)]
 _Natural = Annotated[int, msgspec.Meta(ge=0, lt=NUMBERS_END)]
 _Any = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=STREAM_ID_BYTES_MAX)]
+_Label = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]
+"""The format's bound. The limits of an append (`labels`) are lower, and can rise without a new format."""
 _Type = Annotated[str, msgspec.Meta(min_length=1, max_length=EVENT_TYPE_BYTES_MAX)]
 
 
@@ -146,6 +155,25 @@ class Part(PackedStruct, frozen=True):
     def last_version(self) -> int:
         return self.first_version + self.count - 1
 
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The labels of all its events. Only a `LabelledPart` has any."""
+        return ()
+
+
+class LabelledPart(Part, frozen=True):
+    """A part with labels. It is a struct of its own because msgspec packs every field, even a default."""
+
+    labels: Annotated[tuple[_Label, ...], msgspec.Meta(min_length=1, max_length=APPENDS_MAX)] = ()
+
+
+def with_content(part: Part, chunks: tuple[ChunkHead, ...], labels: tuple[str, ...]) -> Part:
+    """The part with these chunks and labels instead of its own."""
+    stream, version, count, number = part.stream, part.first_version, part.count, part.first_tag_number
+    if labels:
+        return LabelledPart(stream, version, count, part.first_id, number, part.types, chunks, labels)
+    return Part(stream, version, count, part.first_id, number, part.types, chunks)
+
 
 def filler(count: int) -> Part:
     """A part that only occupies `count` positions."""
@@ -170,6 +198,13 @@ class Append(PackedStruct, frozen=True):
     continue from the previous part."""
 
     parts: Annotated[tuple[Part, ...], msgspec.Meta(max_length=APPENDS_MAX)]
+    marks: Annotated[tuple[Mark, ...], msgspec.Meta(max_length=APPENDS_MAX)] = ()
+
+
+class _AppendWithLabels(PackedStruct, frozen=True):
+    """An `Append` as it is decoded from a record of format 4."""
+
+    parts: Annotated[tuple[LabelledPart, ...], msgspec.Meta(max_length=APPENDS_MAX)]
     marks: Annotated[tuple[Mark, ...], msgspec.Meta(max_length=APPENDS_MAX)] = ()
 
 
@@ -209,6 +244,7 @@ class LocatedPart(NativeStruct, frozen=True, gc=False):
 
 
 _decode_appends = msgspec.msgpack.Decoder(tuple[Append, ...]).decode
+_decode_with_labels = msgspec.msgpack.Decoder(tuple[_AppendWithLabels, ...]).decode
 
 
 class Entry(NativeStruct, eq=False, gc=False):
@@ -236,7 +272,12 @@ class Entry(NativeStruct, eq=False, gc=False):
     @property
     def needs_deletions(self) -> bool:
         """Whether only a version that supports deletion can read the record."""
-        return self.record[_FORMAT_AT] == FORMAT_WITH_DELETIONS
+        return _needs_deletions(self.record)
+
+    @property
+    def has_labels(self) -> bool:
+        """Whether a part has labels, so that only a version that supports them can read the record."""
+        return self.record[_FORMAT_AT] == FORMAT_WITH_LABELS
 
     @property
     def next_position(self) -> int:
@@ -364,7 +405,7 @@ def make_entry(
 ) -> Entry:
     """Build an entry and its record. `payload` is for kinds other than EVENTS. `rewritten` allows hollow
     parts."""
-    count = 0
+    count, flags, has_labels = 0, 0, False
     form = FORMAT_WITH_DELETIONS if rewritten else FORMAT
     heads: tuple[Append, ...] = ()
     chunks: list[bytes] = []
@@ -374,15 +415,22 @@ def make_entry(
         for new in appends:
             for part in new.append.parts:
                 count += part.count
+                if type(part) is LabelledPart:
+                    has_labels = True
             if new.append.marks and _is_deletion(new.append.marks[0]):
                 form = FORMAT_WITH_DELETIONS
             chunks += new.data
-    body = (
-        _BODY.pack(form, kind, 0, partition, term, index, first_position, count, timestamp_us, len(payload))
-        + payload
-    )
+    if has_labels:
+        form, flags = FORMAT_WITH_LABELS, _WITH_DELETIONS if form == FORMAT_WITH_DELETIONS else 0
+    size = len(payload)
+    body = _BODY.pack(form, kind, flags, partition, term, index, first_position, count, timestamp_us, size)
+    body += payload
     record = b"".join([_CRC.pack(zlib.crc32(body)), body, *chunks])
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, heads, record)
+
+
+def _needs_deletions(record: bytes) -> bool:
+    return record[_FORMAT_AT] == FORMAT_WITH_DELETIONS or record[_FLAGS_AT] == _WITH_DELETIONS
 
 
 def _is_deletion(mark: Any) -> bool:
@@ -425,8 +473,10 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
     # Slices copy, and are still quicker than memoryviews up to some 10 kB; most heads are far smaller.
     if zlib.crc32(record[4:end]) != crc or end > len(record):
         raise Corrupt(f"log record fails its CRC (claims partition {partition}, index {index})")
-    if (form != FORMAT or flags or kind not in _KINDS) and (
-        form != FORMAT_WITH_DELETIONS or flags or kind not in (EVENTS, GAP)
+    if (
+        (form != FORMAT or flags or kind not in _KINDS)
+        and (form != FORMAT_WITH_DELETIONS or flags or kind not in (EVENTS, GAP))
+        and (form != FORMAT_WITH_LABELS or flags > _WITH_DELETIONS or kind != EVENTS)
     ):
         raise Corrupt(
             f"log record {partition}/{index}: unknown format {form}, kind {kind} or flags {flags}; "
@@ -460,9 +510,27 @@ def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
     if array_length(heads) > APPENDS_MAX:
         return (), f"it claims more than {APPENDS_MAX} appends"
     try:
+        if record[_FORMAT_AT] == FORMAT_WITH_LABELS:
+            return _appends_with_labels(heads)
         return _decode_appends(heads), ""
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         return (), f"unreadable heads: {error}"
+
+
+def _appends_with_labels(heads: bytes) -> tuple[tuple[Append, ...], str]:
+    """`_appends_of` for format 4. A part without labels becomes a `Part`, and is packed as one again."""
+    appends: list[Append] = []
+    has_labels = False
+    for append in _decode_with_labels(heads):
+        parts: list[Part] = []
+        for part in append.parts:
+            labels = part.labels
+            if labels and (not part.chunks or len(set(labels)) < len(labels)):
+                return (), f"a part of {part.stream!r} repeats a label, or has labels but no events"
+            has_labels = has_labels or bool(labels)
+            parts.append(part if labels else with_content(part, part.chunks, ()))
+        appends.append(Append(tuple(parts), append.marks))
+    return tuple(appends), "" if has_labels else "it has the format of labels, but no labels"
 
 
 def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:
@@ -486,7 +554,7 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                 events_seen += head.count
                 at = after
             if events_seen != part_end:
-                if part.chunks or record[_FORMAT_AT] == FORMAT:
+                if part.chunks or not _needs_deletions(record):
                     held = pluralize(events_seen - part_end + events, "event")
                     return f"chunks of {stream!r} hold {held}, not {events}"
                 events_seen = part_end

@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from hashlib import blake2b
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
@@ -43,10 +44,37 @@ SLICES = Index("versions", ("stream", "version"), ("count", "index", "part", "ti
 IDS = Index("event ids", ("id",), ("index", "append"))
 TAG_SLICES = Index("tags", ("tag", "number"), ("count", "index", "part"))
 MARKS = Index("marks", ("mark", "index", "append"), ("position", "generation"))
-INDEXES = (SLICES, IDS, TAG_SLICES, MARKS)
+LABEL_SLICES = Index("labels", ("digest", "number"), ("count", "index", "part"))
+"""A `label_digest` and the fields of a `TagSlice`. See `Storage.label_slices`."""
+INDEXES = (SLICES, IDS, TAG_SLICES, MARKS, LABEL_SLICES)
 
 
-def rows_of(entry: Entry) -> tuple[list[Row], list[Row], list[Row], list[Row]]:
+def label_digest(label: str, tag: str) -> bytes:
+    """The 16 bytes under which a label is indexed, within a tag or, for "", within its partition.
+
+    A database copies keys to places from which they cannot be erased, such as its own log and statistics.
+    So no index holds a label's text.
+    """
+    return blake2b(f"{tag}\0{label}".encode(), digest_size=16).digest()
+
+
+def label_rows(entry: Entry) -> list[Row]:
+    """The rows that `LABEL_SLICES` must hold for an entry."""
+    rows: list[Row] = []
+    if not entry.has_labels:
+        return rows
+    index, position = entry.index, entry.first_position
+    for number, part in enumerate(entry.parts):
+        count, tag_number = part.count, part.first_tag_number
+        for label in part.labels:
+            rows.append((label_digest(label, ""), position, count, index, number))
+            if tag_number:
+                rows.append((label_digest(label, tag_of(part.stream)), tag_number, count, index, number))
+        position += count
+    return rows
+
+
+def rows_of(entry: Entry) -> tuple[list[Row], ...]:
     """The rows that each of `INDEXES` must hold for an entry."""
     slices: list[Row] = []
     ids: list[Row] = []
@@ -65,7 +93,7 @@ def rows_of(entry: Entry) -> tuple[list[Row], list[Row], list[Row], list[Row]]:
             number += 1
         for name, position, generation in append.marks:
             marks.append((name, index, ordinal, position, generation))
-    return slices, ids, tag_slices, marks
+    return slices, ids, tag_slices, marks, label_rows(entry)
 
 
 def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
@@ -87,6 +115,8 @@ class MemoryIndexes:
     tags: dict[str, list[TagSlice]] = field(default_factory=dict)
     marks: dict[str, list[MarkAt]] = field(default_factory=dict)
     """Every move of every mark, by its name."""
+    labels: dict[bytes, list[TagSlice]] = field(default_factory=dict)
+    """By `label_digest`."""
 
     def index(self, entry: Entry) -> None:
         """Add the rows of the next entry. It does not use `rows_of`, so that a verification compares two
@@ -104,14 +134,18 @@ class MemoryIndexes:
                 number += 1
             for name, position, generation in append.marks:
                 self.marks.setdefault(name, []).append(MarkAt(position, generation, index, ordinal))
+        for digest, *fields in label_rows(entry):
+            self.labels.setdefault(digest, []).append(TagSlice(*fields))
 
     def remove(self, rows: Iterable[Iterable[Row]]) -> None:
         """Remove these rows from each of `INDEXES`."""
-        slices, ids, tags, marks = rows
+        slices, ids, tags, marks, labels = rows
         for stream, version, *_ in slices:
             _remove(self.slices, stream, version, itemgetter(0))
         for tag, number, *_ in tags:
             _remove(self.tags, tag, number, itemgetter(0))
+        for digest, number, *_ in labels:
+            _remove(self.labels, digest, number, itemgetter(0))
         for name, index, ordinal, *_ in marks:
             _remove(self.marks, name, (index, ordinal), attrgetter("index", "ordinal"))
         for first_id, *place in ids:
@@ -128,11 +162,14 @@ class MemoryIndexes:
                 for name, moves in self.marks.items()
                 for move in moves
             )
-        named: Mapping[str, Iterable[StreamSlice | TagSlice]] = self.slices if kind is SLICES else self.tags
-        return ((name, *piece) for name, pieces in named.items() for piece in pieces)
+        return ((name, *piece) for name, pieces in self.slices_in(kind).items() for piece in pieces)
+
+    def slices_in(self, kind: Index) -> Mapping[Any, list[Any]]:
+        """The slices of `SLICES`, `TAG_SLICES` or `LABEL_SLICES`, by the index's first column."""
+        return self.slices if kind is SLICES else self.tags if kind is TAG_SLICES else self.labels
 
 
-def _remove(lists: dict[str, list[Any]], name: str, key: Any, key_of: Callable[[Any], Any]) -> None:
+def _remove(lists: dict[Any, list[Any]], name: Any, key: Any, key_of: Callable[[Any], Any]) -> None:
     items = lists[name]
     del items[bisect_left(items, key, key=key_of)]
     if not items:

@@ -6,6 +6,7 @@ are three passes, each with its own cursor (`ScavengeProgress`):
 
 1. **Clear.** For each deletion record, the deleted parts lose their chunks, and erased events their data
    and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
+   A part loses its labels once all its events are deleted or erased.
 2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
    only occupy positions and have no index rows. The record that it superseded goes too. Two hollow parts of
    a stream stay: the first carries its creation time, and the last deleted one may carry its newest version
@@ -39,7 +40,6 @@ from allsource.storage.model.entry import (
     GAP,
     GAP_POSITIONS_MAX,
     Append,
-    ChunkHead,
     Entry,
     LocatedPart,
     NewAppend,
@@ -49,6 +49,7 @@ from allsource.storage.model.entry import (
     is_filler,
     make_entry,
     make_gap,
+    with_content,
 )
 from allsource.storage.model.groups import sets_position
 from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
@@ -352,21 +353,10 @@ def _cleared(entry: Entry, located: LocatedPart, state: DeletionState) -> tuple[
         for at, chunk in enumerate(chunks):
             chunks[at] = state.blanked(chunk, version)
             version += chunk.count
-        part = _with_chunks(part, chunk_heads(chunks))
+        labels = () if state.blanks_all(part.first_version, part.last_version) else part.labels
+        part = with_content(part, chunk_heads(chunks), labels)
     return part, [chunk.data for chunk in chunks]
 
 
 def _hollow(part: Part) -> Part:
-    return _with_chunks(part, ())
-
-
-def _with_chunks(part: Part, chunks: tuple[ChunkHead, ...]) -> Part:
-    return Part(
-        part.stream,
-        part.first_version,
-        part.count,
-        part.first_id,
-        part.first_tag_number,
-        part.types,
-        chunks,
-    )
+    return with_content(part, (), ())

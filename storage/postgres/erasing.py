@@ -22,13 +22,11 @@ _LOG_IDS = f"SELECT name, value FROM meta WHERE starts_with(name, '{_LOG_ID}')"
 # `log` is emptied last, so it shows whether any rows are left.
 _LEFT = "SELECT id FROM unnest($1::integer[]) AS id WHERE EXISTS (SELECT FROM log WHERE partition_id = id)"
 # Delete from the end, so that a concurrent `projection` never sees a hole.
-_DELETE = tuple(
-    f"""
-    DELETE FROM {table} WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM {table} WHERE partition_id = $1 ORDER BY log_index DESC LIMIT 1000))
-    """
-    for table in ("log_marks", "log_parts", "log")
-)
+_DELETE = """
+    DELETE FROM {0} WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM {0} WHERE partition_id = $1 ORDER BY log_index DESC LIMIT 1000))
+"""
+_TABLES = ("log_marks", "log_parts", "log")
 
 
 def partition_of(log_id: int) -> int:
@@ -52,8 +50,9 @@ async def read_log_ids(connection: Any, partitions: int) -> dict[int, int]:
 class Erasing:
     """Deletes dropped logs. It runs on the session's event loop."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Any]]) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[Any]], *, has_label_tables: bool) -> None:
         self._connect = connect
+        self._tables = ("log_labels", *_TABLES) if has_label_tables else _TABLES
         self._over: asyncio.Queue[int] = asyncio.Queue()
 
     def erase(self, log_id: int) -> None:
@@ -85,8 +84,8 @@ class Erasing:
     async def _delete(self, log_id: int) -> None:
         connection = await self._connect()
         try:
-            for statement in _DELETE:
-                while await connection.execute(statement, log_id) != "DELETE 0":
+            for table in self._tables:
+                while await connection.execute(_DELETE.format(table), log_id) != "DELETE 0":
                     pass
         finally:
             connection.terminate()

@@ -3,6 +3,8 @@
 The copy has new files, so it holds no bytes of the rows that scavenging replaced (`purging`). The node is
 the table's only writer, and reports the index ranges that each sync changes. Those are copied again, the
 last of them under an exclusive lock, in the transaction that exchanges the tables.
+
+`log_labels` is replaced in the same way. The statements have `{0}` in place of the table's name.
 """
 
 from __future__ import annotations
@@ -25,8 +27,8 @@ _SHORT_S = 0.1
 """The exchange begins after a round of catching up that took at most this long."""
 _ROUNDS_MAX = 50
 _DROP = "DROP TABLE IF EXISTS log_copy"
-_CREATE = "CREATE TABLE log_copy (LIKE log INCLUDING ALL)"
-_COPY = "INSERT INTO log_copy SELECT * FROM log"
+_CREATE = "CREATE TABLE log_copy (LIKE {0} INCLUDING ALL)"
+_COPY = "INSERT INTO log_copy SELECT * FROM {0}"
 _RANGES = """
     FROM unnest($1::integer[], $2::bigint[], $3::bigint[]) AS r (id, first, last), LATERAL (
         SELECT {} WHERE partition_id = r.id AND log_index BETWEEN r.first AND r.last
@@ -35,14 +37,14 @@ _RANGES = """
 _COPIED = _RANGES.format("ctid FROM log_copy")
 _CATCH_UP = (
     f"DELETE FROM log_copy WHERE ctid = ANY (ARRAY(SELECT found.ctid {_COPIED}))",
-    f"INSERT INTO log_copy SELECT found.* {_RANGES.format('* FROM log')} ON CONFLICT DO NOTHING",
+    f"INSERT INTO log_copy SELECT found.* {_RANGES.format('* FROM {0}')} ON CONFLICT DO NOTHING",
 )
 # The first lock ends an autovacuum without blocking the node. The node queues behind the second.
 _LOCK = f"""
     SET LOCAL lock_timeout = '{purging.LOCK_TIMEOUT}';
-    LOCK TABLE log, log_copy IN SHARE UPDATE EXCLUSIVE MODE;
+    LOCK TABLE {{0}}, log_copy IN SHARE UPDATE EXCLUSIVE MODE;
     SET LOCAL lock_timeout = '100ms';
-    LOCK TABLE log, log_copy IN ACCESS EXCLUSIVE MODE
+    LOCK TABLE {{0}}, log_copy IN ACCESS EXCLUSIVE MODE
 """
 _EXCHANGE = """
     DO $$
@@ -50,20 +52,20 @@ _EXCHANGE = """
         statement text;
         statements text[] := ARRAY(
             SELECT format('ALTER TABLE log_copy OWNER TO %s', relowner::regrole)
-            FROM pg_class WHERE oid = 'log'::regclass
+            FROM pg_class WHERE oid = '{0}'::regclass
         ) || ARRAY(
             SELECT format('GRANT %s ON log_copy TO %s', privilege_type,
                           CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
-            FROM pg_class, aclexplode(relacl) WHERE oid = 'log'::regclass
-        ) || ARRAY['DROP TABLE log', 'ALTER TABLE log_copy RENAME TO log'] || ARRAY(
+            FROM pg_class, aclexplode(relacl) WHERE oid = '{0}'::regclass
+        ) || ARRAY['DROP TABLE {0}', 'ALTER TABLE log_copy RENAME TO {0}'] || ARRAY(
             WITH indexes AS (
                 SELECT indrelid, indexrelid::regclass AS name, definition,
                        row_number() OVER (PARTITION BY indrelid, definition) AS number
                 FROM pg_index, substring(pg_get_indexdef(indexrelid) FROM ' USING .*') AS definition
-                WHERE indrelid IN ('log'::regclass, 'log_copy'::regclass))
+                WHERE indrelid IN ('{0}'::regclass, 'log_copy'::regclass))
             SELECT format('ALTER INDEX %s RENAME TO %s', new.name, old.name)
             FROM indexes old JOIN indexes new USING (definition, number)
-            WHERE old.indrelid = 'log'::regclass AND new.indrelid = 'log_copy'::regclass);
+            WHERE old.indrelid = '{0}'::regclass AND new.indrelid = 'log_copy'::regclass);
     BEGIN
         FOREACH statement IN ARRAY statements LOOP
             EXECUTE statement;
@@ -104,22 +106,22 @@ class LogCopy:
             for entry, _ in share.rewritten:
                 yield log_id, entry.first_index, entry.index
 
-    async def replace(self, connection: Any) -> None:
+    async def replace(self, connection: Any, table: str) -> None:
         """Replace the table. Raises `Overloaded`, or the driver's errors, and then leaves it as it is."""
         loop = asyncio.get_running_loop()
         self._changed, self._is_obsolete = [], False
         try:
             await connection.execute(_DROP)  # a crash may have left it
             async with connection.transaction():
-                await connection.execute(_CREATE)
+                await connection.execute(_CREATE.format(table))
                 await planner_statistics.stop_collecting(connection, "log_copy")
-                await connection.execute(_COPY)
+                await connection.execute(_COPY.format(table))
             deadline = loop.time() + purging.PATIENCE_S
-            while not await self._exchange(connection):
+            while not await self._exchange(connection, table):
                 if loop.time() > deadline:
                     raise Overloaded(
-                        "other sessions keep using the table `log`, so deleted bytes stay in its files;"
-                        " scavenge again when their queries have ended"
+                        f"other sessions keep using the table `{table}`, so deleted bytes stay in its"
+                        " files; scavenge again when their queries have ended"
                     )
                 await asyncio.sleep(10 * purging.POLL_S)
         except Exception:
@@ -129,25 +131,25 @@ class LogCopy:
         finally:
             self._changed = None
 
-    async def _exchange(self, connection: Any) -> bool:
+    async def _exchange(self, connection: Any, table: str) -> bool:
         """Returns False if the table cannot be locked now."""
         loop, asyncpg = asyncio.get_running_loop(), driver()
         for _ in range(_ROUNDS_MAX):
             began = loop.time()
-            await self._catch_up(connection)
+            await self._catch_up(connection, table)
             if loop.time() - began <= _SHORT_S:
                 break
         async with connection.transaction():
             try:
                 async with connection.transaction():  # a savepoint
-                    await connection.execute(_LOCK)
+                    await connection.execute(_LOCK.format(table))
             except (asyncpg.LockNotAvailableError, asyncpg.DeadlockDetectedError):
                 return False
-            await self._catch_up(connection)
-            await connection.execute(_EXCHANGE)
+            await self._catch_up(connection, table)
+            await connection.execute(_EXCHANGE.format(table))
         return True
 
-    async def _catch_up(self, connection: Any) -> None:
+    async def _catch_up(self, connection: Any, table: str) -> None:
         ranges, self._changed = self._changed or [], []
         if self._syncing is not None:  # it may be committed already
             ranges += self._ranges(self._syncing)
@@ -161,4 +163,4 @@ class LogCopy:
             (*end, INDEX_MAX) for end in ends.items()
         ]
         for statement in _CATCH_UP if ranges else ():
-            await connection.execute(statement, *zip(*ranges, strict=True))
+            await connection.execute(statement.format(table), *zip(*ranges, strict=True))

@@ -1,4 +1,4 @@
-"""Queries on the indexes of the replicated log: streams, event ids, tags and marks.
+"""Queries on the indexes of the replicated log: streams, event ids, tags, labels and marks.
 
 Every query takes a `bound`, and ignores rows at or above that log index. Those rows were removed by a
 truncation that is still only in memory (`overlay`). `lookups` explains the form of the statements.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from allsource.storage.model.entry import Place
-from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES, Index, Row
+from allsource.storage.model.index_rows import IDS, LABEL_SLICES, MARKS, SLICES, TAG_SLICES, Index, Row
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice, TagHead, TagSlice
 from allsource.storage.postgres.lookups import prefix_end
 
@@ -40,11 +40,11 @@ _MARK = """
 
 
 class _Slices:
-    """The two statements that say where the events of a stream, or of a tag, are."""
+    """The two statements that say where the events of a stream, a tag or a label are."""
 
-    def __init__(self, columns: str, key: str, number: str) -> None:
+    def __init__(self, columns: str, key: str, number: str, table: str = "log_parts") -> None:
         every = f"""
-            FROM log_parts WHERE partition_id = $1 AND {key} = $2 AND log_index < $3 AND {number}"""
+            FROM {table} WHERE partition_id = $1 AND {key} = $2 AND log_index < $3 AND {number}"""
         self.forward = f"""
             SELECT {columns} {every} >= coalesce(
                 (SELECT {number} {every} <= $4 ORDER BY {number} DESC LIMIT 1), 0)
@@ -58,6 +58,9 @@ _SLICES = {
         "first_version, event_count, log_index, part, timestamp_us", "stream_id", "first_version"
     ),
     TAG_SLICES: _Slices("first_tag_number, event_count, log_index, part", "tag", "first_tag_number"),
+    LABEL_SLICES: _Slices(
+        "first_number, event_count, log_index, part", "digest", "first_number", "log_labels"
+    ),
 }
 # Jumps through the index from one name to the next, however many slices each stream has.
 _STREAMS = f"""
@@ -102,8 +105,19 @@ _ROWS = {
         WHERE partition_id = $1 AND log_index < $2 AND (name, log_index, ordinal) > ($3, $4, $5)
         ORDER BY name, log_index, ordinal
     """,
+    LABEL_SLICES: """
+        SELECT digest, first_number, event_count, log_index, part FROM log_labels
+        WHERE partition_id = $1 AND log_index < $2 AND (digest, first_number) > ($3, $4)
+        ORDER BY digest, first_number
+    """,
 }
-_BEFORE_ALL: dict[Index, Row] = {SLICES: ("", 0), IDS: (b"",), TAG_SLICES: ("", 0), MARKS: ("", 0, 0)}
+_BEFORE_ALL: dict[Index, Row] = {
+    SLICES: ("", 0),
+    IDS: (b"",),
+    TAG_SLICES: ("", 0),
+    MARKS: ("", 0, 0),
+    LABEL_SLICES: (b"", 0),
+}
 _ROWS_MAX = 10_000
 
 
@@ -120,9 +134,16 @@ async def head(connection: Any, log_id: int, stream: str, bound: int) -> StreamH
 
 
 async def slices(
-    connection: Any, log_id: int, index: Index, name: str, start: int, bound: int, forward: bool, limit: int
+    connection: Any,
+    log_id: int,
+    index: Index,
+    name: str | bytes,
+    start: int,
+    bound: int,
+    forward: bool,
+    limit: int,
 ) -> list[Any]:
-    """As `Storage.slices` or `Storage.tag_slices`, depending on `index`."""
+    """As `Storage.slices`, `tag_slices` or `label_slices`, depending on `index`."""
     statements, kind = _SLICES[index], StreamSlice if index is SLICES else TagSlice
     if not forward:
         return [

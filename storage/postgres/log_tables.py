@@ -15,14 +15,14 @@ from typing import Any
 from allsource.storage.model.entry import (
     CONFIG,
     FORMAT,
-    FORMAT_WITH_DELETIONS,
+    FORMAT_WITH_LABELS,
     GAP,
     Configuration,
     Entry,
     decode_entry,
     is_filler,
 )
-from allsource.storage.model.index_rows import MARKS, SLICES
+from allsource.storage.model.index_rows import LABEL_SLICES, MARKS, SLICES
 from allsource.storage.model.log import ConfigurationAt, HardState, PartitionState, TermStart, progress_key
 from allsource.storage.model.partition import tag_of
 from allsource.storage.postgres.erasing import partition_of
@@ -52,8 +52,31 @@ _TERMS = f"""
     SELECT log_index, term, CASE WHEN kind = {GAP} THEN record END FROM log
     WHERE partition_id = $1 AND opens_term ORDER BY 1
 """
-RAISE_FORMAT = f"UPDATE store SET log_format = {FORMAT_WITH_DELETIONS} WHERE log_format = {FORMAT}"
-"""Makes older releases refuse the schema."""
+STORED_FORMAT_MAX = FORMAT_WITH_LABELS + 1
+"""`store.log_format` is 2, plus 1 once the schema has deletions, plus 2 once it has labels. Either makes
+older releases refuse the schema."""
+HAS_DELETIONS = f"log_format NOT IN ({FORMAT}, {FORMAT_WITH_LABELS})"
+HAS_LABELS = f"log_format >= {FORMAT_WITH_LABELS}"
+RAISE_FORMAT = f"UPDATE store SET log_format = log_format + 1 WHERE NOT {HAS_DELETIONS}"
+RAISE_FORMAT_FOR_LABELS = f"UPDATE store SET log_format = log_format + 2 WHERE NOT {HAS_LABELS}"
+_WRITE_LABELS = f"""
+    WITH raised AS ({RAISE_FORMAT_FOR_LABELS})
+    INSERT INTO log_labels SELECT * FROM unnest(
+        $1::integer[], $2::bytea[], $3::bigint[], $4::integer[], $5::bigint[], $6::integer[])
+"""
+_CUT_LABELS = """
+    DELETE FROM log_labels WHERE ctid = ANY (ARRAY(
+        SELECT found.ctid FROM unnest($1::integer[], $2::bigint[]) AS c (id, first), LATERAL (
+            SELECT ctid FROM log_labels WHERE partition_id = c.id AND log_index >= c.first
+            ORDER BY log_index) AS found))
+"""
+_REMOVE_LABELS = """
+    DELETE FROM log_labels WHERE ctid = ANY (ARRAY(
+        SELECT (SELECT ctid FROM log_labels
+                WHERE partition_id = r.id AND digest = r.label AND first_number BETWEEN r.first AND r.first
+                ORDER BY first_number LIMIT 1)
+        FROM unnest($1::integer[], $2::bytea[], $3::bigint[]) AS r (id, label, first)))
+"""
 _REMOVE_META = "DELETE FROM meta WHERE name = ANY ($1::text[])"
 _REMOVE_ENTRIES = """
     DELETE FROM log WHERE ctid = ANY (ARRAY(
@@ -117,8 +140,10 @@ async def load(connection: Any, log_id: int) -> tuple[PartitionState, tuple[int,
 
 def needs_transaction(layer: Layer) -> bool:
     """Whether `write` runs several statements for this layer."""
-    return layer.needs_deletions or any(
-        share.drops or share.rewritten for share in layer.partitions.values()
+    return (
+        layer.needs_deletions
+        or layer.has_labels
+        or any(share.drops or share.rewritten for share in layer.partitions.values())
     )
 
 
@@ -129,8 +154,18 @@ async def write(connection: Any, incarnation: int, layer: Layer, log_ids: Mappin
     if layer.needs_deletions:
         await connection.execute(RAISE_FORMAT)
     await connection.execute(WRITE, incarnation, *_arguments(layer, log_ids))
+    if layer.has_labels:
+        await _write_labels(connection, layer, log_ids)
     if layer.rewritten_size:
         await _rewrite(connection, layer, log_ids)
+
+
+async def _write_labels(connection: Any, layer: Layer, log_ids: Mapping[int, int]) -> None:
+    shares = [(log_ids[partition], share) for partition, share in layer.partitions.items()]
+    if cuts := [(log_id, share.floor) for log_id, share in shares if share.cuts]:
+        await connection.execute(_CUT_LABELS, *_columns(cuts, 2))
+    rows = [(log_id, *row) for log_id, share in shares for row in share.rows(LABEL_SLICES)]
+    await connection.execute(_WRITE_LABELS, *_columns(rows, 6))
 
 
 async def _rewrite(connection: Any, layer: Layer, log_ids: Mapping[int, int]) -> None:
@@ -138,6 +173,7 @@ async def _rewrite(connection: Any, layer: Layer, log_ids: Mapping[int, int]) ->
     entries: list[tuple[Any, ...]] = []
     parts: list[tuple[Any, ...]] = []
     moves: list[tuple[Any, ...]] = []
+    labels: list[tuple[Any, ...]] = []
     for partition, share in layer.partitions.items():
         log_id = log_ids[partition]
         for entry, opens_term in share.rewritten:
@@ -148,11 +184,14 @@ async def _rewrite(connection: Any, layer: Layer, log_ids: Mapping[int, int]) ->
                 parts += [(log_id, *row[:2]) for row in rows]
             elif index is MARKS:
                 moves += [(log_id, *row[:3]) for row in rows]
+            elif index is LABEL_SLICES:
+                labels += [(log_id, *row[:2]) for row in rows]
     for statement, arguments in (
         (_REMOVE_ENTRIES, spans),
         (_INSERT_ENTRIES, entries),
         (_REMOVE_PARTS, parts),
         (_REMOVE_MOVES, moves),
+        (_REMOVE_LABELS, labels),
     ):
         if arguments:
             await connection.execute(statement, *zip(*arguments, strict=True))

@@ -10,7 +10,8 @@ changes that only make version `REVISED_VERSION` faster. It is optional, and is 
 number, which older releases ignore.
 
 For the same reason, migration `DELETION_VERSION` waits for the schema's first deletion (`allow_deletions`).
-It applies the revision first if that is missing.
+It applies the revision first if that is missing. `labels.sql` is not recorded at all: older releases work
+beside its tables until the first label raises `store.log_format`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from allsource.storage.postgres import format1, planner_statistics
 from allsource.storage.postgres.deleting import HAS_TYPES
 from allsource.storage.postgres.driver import quoted
 from allsource.storage.postgres.failures import driver
-from allsource.storage.postgres.log_tables import RAISE_FORMAT
+from allsource.storage.postgres.log_tables import RAISE_FORMAT, STORED_FORMAT_MAX
 from allsource.storage.postgres.target import Target
 
 REPOSITORY, NODE = "repository", "node"
@@ -69,6 +70,9 @@ _VERSION = "SELECT coalesce(max(version), 0) FROM allsource_migrations"
 _IS_OWNER = "SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'events'::regclass"
 _ADD_TYPES = "ALTER TABLE deleted_parts ADD COLUMN event_types text[]"
 """No migration, because 0.3 works with the column, and would refuse a migration."""
+HAS_LABEL_TABLES = """EXISTS (
+    SELECT FROM pg_attribute WHERE attrelid = 'events'::regclass AND attname = 'labels')"""
+"""Whether `labels.sql` was applied. If not, another process may apply it at any time."""
 _HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
@@ -138,7 +142,8 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
         identity = await _owner(connection, target, wanted)
         await _revise(connection, target)
         await _stop_statistics(connection, target)
-        if log_format == FORMAT_WITH_DELETIONS:
+        await _prepare_for_labels(connection, target)
+        if log_format in (FORMAT_WITH_DELETIONS, STORED_FORMAT_MAX):
             await update_views(connection, target)
             await _keep_deleted_types(connection, target)
     if progress is not None:
@@ -239,12 +244,12 @@ async def _log_format(connection: Any, target: Target) -> int:
         return FORMAT
     has_column = await connection.fetchval(_HAS_FORMAT_COLUMN)
     log_format: int = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
-    if log_format > FORMAT_WITH_DELETIONS:
+    if log_format > STORED_FORMAT_MAX:
         raise FormatTooNew(
             f"{target.description} has log format {log_format}, this version of allsource reads up to"
-            f" {FORMAT_WITH_DELETIONS}; start the newer version that made it",
+            f" {STORED_FORMAT_MAX}; start the newer version that made it",
             found=log_format,
-            supported=FORMAT_WITH_DELETIONS,
+            supported=STORED_FORMAT_MAX,
         )
     return log_format
 
@@ -269,6 +274,36 @@ async def allow_deletions(connection: Any, target: Target) -> None:
     await _migrate(connection, DELETION_VERSION)
     await connection.execute(_ADD_TYPES)
     await connection.execute(RAISE_FORMAT)
+
+
+async def allow_labels(connection: Any, target: Target) -> None:
+    """Apply `labels.sql` in the open transaction if it is missing, before that takes any other lock."""
+    if await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}"):
+        return
+    if not await connection.fetchval(_IS_OWNER):
+        raise StorageFault(
+            f"{target.description}: the schema has no tables for labels yet, and only the owner of its"
+            " tables can add them; nothing was written. Open it once as that role"
+        )
+    await connection.execute(_LOCK, target.schema)
+    if not await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}"):
+        script = resources.files("allsource.storage.postgres") / "labels.sql"
+        # Appends wait for this transaction, which must not keep them waiting for a long query.
+        await connection.execute("SET LOCAL lock_timeout = '1s'")
+        await connection.execute(script.read_text(encoding="utf-8"))
+        await connection.execute("SET LOCAL lock_timeout = 0")
+
+
+async def _prepare_for_labels(connection: Any, target: Target) -> None:
+    try:
+        async with connection.transaction():  # a savepoint
+            await allow_labels(connection, target)
+    except _postponing(StorageFault) as error:
+        _log.warning(
+            "%s works, but cannot store labels until the owner of its tables opens it (%s)",
+            target.description,
+            "this role is not the owner" if isinstance(error, StorageFault) else error,
+        )
 
 
 async def _keep_deleted_types(connection: Any, target: Target) -> None:

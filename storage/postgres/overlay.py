@@ -22,11 +22,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.entry import Entry, Place
-from allsource.storage.model.index_rows import INDEXES, Index, MemoryIndexes
+from allsource.storage.model.index_rows import INDEXES, SLICES, Index, MemoryIndexes
 from allsource.storage.model.index_rows import Row as IndexRow
 from allsource.storage.model.log import HardState, MarkAt, StreamSlice, TagHead, TagSlice
 
@@ -71,7 +71,7 @@ class PartitionLayer(MemoryIndexes):
             self.floor, self.cuts = first, True
         kept = bisect_left(self.entries, first, key=_index)
         del self.entries[kept:], self.opens_term[kept:]
-        self.slices, self.ids, self.tags, self.marks = {}, {}, {}, {}
+        self.slices, self.ids, self.tags, self.marks, self.labels = {}, {}, {}, {}, {}
         for entry in self.entries:
             self.index(entry)
 
@@ -124,6 +124,8 @@ class Layer:
     """The approximate memory of the rewritten entries and of the rows that they removed."""
     needs_deletions: bool = False
     """Whether it holds the store's first record of log format 3."""
+    has_labels: bool = False
+    """Whether it holds a record with labels, or removes entries from a store that has such records."""
 
     def __bool__(self) -> bool:
         return bool(self.partitions or self.meta)
@@ -182,8 +184,8 @@ class Overlay:
             if share.removed
         )
 
-    def removed_count(self, index: Index, name: str) -> int:
-        """An upper bound for the removed rows of a stream or a tag."""
+    def removed_count(self, index: Index, name: str | bytes) -> int:
+        """An upper bound for the removed rows of a stream, a tag or a label."""
         return sum([len(share.removed.get((index, name), ())) for share, _ in self._shares])
 
     def entries(self) -> list[Entry]:
@@ -200,11 +202,12 @@ class Overlay:
 
     def slices(self, stream: str) -> list[StreamSlice]:
         """The stream's slices above the database, ascending."""
-        return list(_ascending([(share.slices.get(stream, ()), bound) for share, bound in self._shares]))
+        return self.slices_in(SLICES, stream)
 
-    def tag_slices(self, tag: str) -> list[TagSlice]:
-        """The tag's slices above the database, ascending."""
-        return list(_ascending([(share.tags.get(tag, ()), bound) for share, bound in self._shares]))
+    def slices_in(self, index: Index, name: str | bytes) -> list[Any]:
+        """The slices of a stream, a tag or a label above the database, ascending."""
+        layers = [(share.slices_in(index).get(name, ()), bound) for share, bound in self._shares]
+        return list(_ascending(layers))
 
     def newest(self, stream: str) -> StreamSlice | None:
         """The stream's newest slice, None if that is in the database (or there is none)."""

@@ -20,7 +20,8 @@ from allsource.storage.postgres.target import Target
 
 CATALOGS = ("pg_catalog.pg_statistic", "pg_catalog.pg_statistic_ext_data")
 
-_CONTENT = "attname IN ('data', 'payload', 'metadata', 'metadata_bytes', 'tenant_id', 'record')"
+_CONTENT = """attname IN (
+    'data', 'payload', 'metadata', 'metadata_bytes', 'tenant_id', 'labels', 'record', 'digest')"""
 _HAS_STATISTICS = """EXISTS (
     SELECT FROM pg_stats s JOIN pg_class c ON s.tablename = c.relname
     WHERE c.oid = a.attrelid AND s.schemaname = current_schema AND s.attname = a.attname)"""

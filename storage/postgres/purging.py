@@ -28,6 +28,7 @@ from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.postgres import planner_statistics
 from allsource.storage.postgres.driver import begin_statement, quoted, session_settings
 from allsource.storage.postgres.failures import driver, is_lost
+from allsource.storage.postgres.log_tables import HAS_LABELS
 from allsource.storage.postgres.target import Target
 
 PATIENCE_S = 15.0
@@ -118,6 +119,11 @@ class _Purge:
         self._xid = await connection.fetchval(_NEXT_XID)
         await self._wait_for_horizon()
         if not await self._rewrite(self._events):  # a standby that connects can move the horizon back
+            raise await self._held_back()
+        store, labels = _qualified(self._target, "store"), _qualified(self._target, "event_labels")
+        if await connection.fetchval(f"SELECT {HAS_LABELS} FROM {store}") and not await self._rewrite(
+            labels
+        ):
             raise await self._held_back()
         for catalog in planner_statistics.CATALOGS:
             is_purged = await connection.fetchval(_OWNS, catalog) and await self._rewrite(catalog)

@@ -26,7 +26,6 @@ from weakref import WeakSet
 
 from allsource.storage.concurrency.event_loop import keep_running
 from allsource.storage.concurrency.loop_thread import LoopThread
-from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.partition import DELETION_MARKS
@@ -42,7 +41,8 @@ from allsource.storage.postgres.failures import (
 )
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
 from allsource.storage.postgres.log_copy import LogCopy
-from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S, SchemaOwner
+from allsource.storage.postgres.log_tables import HAS_DELETIONS, HAS_LABELS
+from allsource.storage.postgres.migrate import HAS_LABEL_TABLES, LOCK_TIMEOUT_S, SchemaOwner
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
 from allsource.storage.postgres.target import Target
@@ -81,6 +81,9 @@ class Session:
     projection: Projection
     has_deletions: bool
     """Whether the schema had log format 3 when it was opened."""
+    has_labels: bool
+    """Likewise for log format 4."""
+    has_label_tables: bool
     has_dropped: bool
     """Whether a partition's log had ever been dropped by then."""
 
@@ -126,15 +129,15 @@ class Session:
 
     async def _load(self, connection: Any, partitions: int) -> None:
         commits = await connection.fetch("SELECT partition_id, commit_index FROM hard_states")
-        self.has_deletions = (
-            await connection.fetchval("SELECT log_format FROM store") == FORMAT_WITH_DELETIONS
+        self.has_deletions, self.has_labels, self.has_label_tables = await connection.fetchrow(
+            f"SELECT {HAS_DELETIONS}, {HAS_LABELS}, {HAS_LABEL_TABLES} FROM store"
         )
         self._log_ids = await read_log_ids(connection, partitions + 1)
         self.has_dropped = any(log_id != partition for partition, log_id in self._log_ids.items())
         self.projection = Projection(self.target, self._connect, self._log_ids)
         self._log_copy = LogCopy(self._log_ids)
         self.projection.advance(dict(commits))
-        self._erasing = Erasing(self._connect)
+        self._erasing = Erasing(self._connect, has_label_tables=self.has_label_tables)
         await self._erasing.find(connection, self._log_ids)
 
     async def _connect(self) -> Any:
@@ -315,7 +318,7 @@ class Session:
     # -- purging
 
     def purge_log(self) -> None:
-        """Remove from the files of `log` what the syncs so far have removed from its rows."""
+        """Remove from the files of `log` and `log_labels` what the syncs so far have removed."""
         self._call(self._purge(self._purge_log))
 
     def purge_events(self) -> None:
@@ -328,7 +331,9 @@ class Session:
 
     async def _purge_log(self, connection: Any) -> None:
         await self._erasing.finished()
-        await self._log_copy.replace(connection)
+        await self._log_copy.replace(connection, "log")
+        if await connection.fetchval(f"SELECT {HAS_LABELS} FROM store"):
+            await self._log_copy.replace(connection, "log_labels")
 
     async def _purge(self, work: Callable[[Any], Coroutine[Any, Any, None]]) -> None:
         connection = await self._connect()

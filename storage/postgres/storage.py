@@ -28,7 +28,15 @@ from pathlib import Path
 from typing import Any
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import Entry, Part, Place, decode_entry, is_filler
+from allsource.storage.model.entry import (
+    FORMAT_WITH_DELETIONS,
+    FORMAT_WITH_LABELS,
+    Entry,
+    Part,
+    Place,
+    decode_entry,
+    is_filler,
+)
 from allsource.storage.model.errors import (
     PEERS_GO_ON,
     AllsourceError,
@@ -39,7 +47,17 @@ from allsource.storage.model.errors import (
     StorageFault,
     Unavailable,
 )
-from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES, Index, Row, removed_rows
+from allsource.storage.model.index_rows import (
+    IDS,
+    LABEL_SLICES,
+    MARKS,
+    SLICES,
+    TAG_SLICES,
+    Index,
+    Row,
+    label_digest,
+    removed_rows,
+)
 from allsource.storage.model.log import (
     MarkAt,
     PartitionState,
@@ -119,6 +137,8 @@ class PostgresStorage:
         self.partition_count = partition_count
         self.identity = session.identity
         self.has_deletions = session.has_deletions
+        self.has_labels = session.has_labels
+        self.log_format_max = FORMAT_WITH_LABELS if session.has_label_tables else FORMAT_WITH_DELETIONS
         self._removals = int(self.has_deletions or session.has_dropped)
         """Counts the calls that removed data. An earlier process may have left some in the files."""
         self._log_purged = self._events_purged = 0
@@ -168,6 +188,8 @@ class PostgresStorage:
             layer.size += len(entry.record)
             if entry.needs_deletions:
                 self._allow_deletions()
+            if entry.has_labels:
+                self.has_labels = layer.has_labels = True
 
     def _allow_deletions(self) -> None:
         if not self.has_deletions:
@@ -249,6 +271,7 @@ class PostgresStorage:
         self._recent.drop(gone)
         self._read.drop(gone)
         self._layers[0].of(partition).truncate(first)
+        self._layers[0].has_labels |= self.has_labels
         log.end_with(end)
         self._removals += 1
 
@@ -487,8 +510,14 @@ class PostgresStorage:
     ) -> list[TagSlice]:
         return self._slices(partition, TAG_SLICES, tag, from_number, forward, slices_max)
 
+    def label_slices(
+        self, partition: int, label: str, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        digest = label_digest(label, tag)
+        return self._slices(partition, LABEL_SLICES, digest, from_number, forward, slices_max)
+
     def _slices(
-        self, partition: int, index: Index, name: str, start: int, forward: bool, slices_max: int
+        self, partition: int, index: Index, name: Any, start: int, forward: bool, slices_max: int
     ) -> list[Any]:
         self._check_open()
         start, overlay = min(max(start, 0), INDEX_MAX), self._overlay(partition)
@@ -500,15 +529,21 @@ class PostgresStorage:
             return [piece for piece in slices if not overlay.is_removed(index, (name, *piece))]
 
         def stored(limit: int) -> list[Any]:
-            if not self._seen.may_hold(partition, name if index is SLICES else tag_key(name)):
+            if not self._may_hold(partition, index, name):
                 return []
             rows = self._session.query_log(
                 log_indexes.slices, partition, index, name, start, overlay.bound, forward, limit + removed
             )
             return kept(rows)[:limit]
 
-        above = overlay.slices(name) if index is SLICES else overlay.tag_slices(name)
-        return page(kept(above), start, forward=forward, slices_max=slices_max, stored=stored)
+        above = kept(overlay.slices_in(index, name))
+        return page(above, start, forward=forward, slices_max=slices_max, stored=stored)
+
+    def _may_hold(self, partition: int, index: Index, name: str) -> bool:
+        """Whether the database may have slices under this name."""
+        if index is LABEL_SLICES:
+            return self.has_labels
+        return self._seen.may_hold(partition, name if index is SLICES else tag_key(name))
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
         self._check_open()
@@ -609,6 +644,8 @@ class PostgresStorage:
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
         """All rows of one index, for verification."""
         overlay = self._overlay(partition)
+        if index is LABEL_SLICES and not self._session.has_label_tables:
+            return
         last: Row | None = None
         while rows := self._session.query_log(log_indexes.rows, partition, index, overlay.bound, last):
             yield from (row for row in rows if not overlay.is_removed(index, row))

@@ -20,6 +20,7 @@ from allsource.storage.model.chunks import Chunk, unpack_chunks
 from allsource.storage.model.entry import Mark, Part, is_filler
 from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import tag_of
+from allsource.storage.postgres.log_tables import RAISE_FORMAT_FOR_LABELS
 
 _APPENDED = """
 WITH wanted AS (
@@ -63,7 +64,7 @@ WITH wanted AS (
 ), stored AS (
     INSERT INTO events
         (id, stream_id, version, partition_id, position, tag, tag_number, event_type, payload, metadata,
-         timestamp, encoding, data, metadata_bytes, append_position, part_count)
+         timestamp, encoding, data, metadata_bytes, append_position, part_count{labels})
     SELECT encode(e.id, 'hex')::uuid, e.stream_id, ($12::bigint[])[e.part] + e.number,
            ($13::integer[])[e.part], ($14::bigint[])[e.part] + e.number,
            e.tag, CASE WHEN e.tag IS NOT NULL THEN ($15::bigint[])[e.part] + e.number END, e.event_type,
@@ -71,7 +72,7 @@ WITH wanted AS (
            CASE WHEN e.metadata_fits THEN try_jsonb(e.metadata) END,
            timestamptz 'epoch' + ($16::bigint[])[e.part] * interval '1 microsecond',
            e.encoding, e.data, e.metadata, ($17::bigint[])[e.part],
-           CASE WHEN e.number = ($18::bigint[])[e.part] THEN ($19::integer[])[e.part] END
+           CASE WHEN e.number = ($18::bigint[])[e.part] THEN ($19::integer[])[e.part] END{labels_of_event}
     FROM unnest($20::integer[], $21::text[], $22::text[], $23::bytea[], $24::text[],
                 $25::bytea[], $26::bytea[], $27::smallint[], $28::boolean[], $29::boolean[])
          WITH ORDINALITY AS e (part, stream_id, tag, id, event_type, data, metadata, encoding,
@@ -89,9 +90,17 @@ _MARKED = """, marked AS (
     RETURNING 1
 )
 """
-_RECORD = f"{_APPENDED} {_COUNT}"
-_RECORD_WITH_MARKS = f"{_APPENDED} {_MARKED} {_COUNT} + (SELECT count(*) FROM marked)"
-"""Both statements take `Recording.arguments()`, and return how many streams and marks they changed.
+_COUNT_WITH_MARKS = f"{_COUNT} + (SELECT count(*) FROM marked)"
+_LABELS_OF_EVENT = """,
+           CASE WHEN octet_length(e.data) + octet_length(e.metadata) + e.encoding > 0
+                THEN string_to_array(($35::text[])[e.part], chr(10)) END"""
+"""A part's labels are sent as lines, because an array cannot hold arrays of different lengths."""
+_UNLABELLED = _APPENDED.format(labels="", labels_of_event="")
+_LABELLED = _APPENDED.format(labels=", labels", labels_of_event=_LABELS_OF_EVENT)
+_RECORD = f"{_UNLABELLED} {_COUNT}"
+_RECORD_WITH_MARKS = f"{_UNLABELLED} {_MARKED} {_COUNT_WITH_MARKS}"
+_RECORD_WITH_LABELS = f"{_LABELLED} {_MARKED}, raised AS ({RAISE_FORMAT_FOR_LABELS}) {_COUNT_WITH_MARKS}"
+"""These statements take `Recording.arguments()`, and return how many streams and marks they changed.
 
 Each event carries its part number. Values that a part's events share are sent once, in separate arrays,
 which saves a third for a hundred events. They are read by subscript, because a join's plan would depend on
@@ -209,6 +218,8 @@ class Recording:
     _streams: dict[str, _Moved] = field(default_factory=dict)
     _ends: dict[int, _End] = field(default_factory=dict)
     _parts: list[_Part] = field(default_factory=list)
+    _labels: list[str | None] = field(default_factory=list)
+    """For each part, its labels as lines."""
     _events: list[tuple[Any, ...]] = field(default_factory=list)
     _marks: dict[tuple[int, str], tuple[int, int, int]] = field(default_factory=dict)
     """Position, generation and the append's position."""
@@ -257,6 +268,7 @@ class Recording:
                     part.count,
                 )
             )
+            self._labels.append("\n".join(part.labels) or None)
             place = (len(self._parts), part.stream, tag_of(part.stream) if part.first_tag_number else None)
             self._events += [(*place, *event) for event in rows_of(chunks)]
             self.size += sum([chunk.raw_size for chunk in chunks])
@@ -293,11 +305,14 @@ class Recording:
     @property
     def statement(self) -> str:
         """The SQL statement that writes this recording."""
+        if any(self._labels):
+            return _RECORD_WITH_LABELS
         return _RECORD_WITH_MARKS if self._marks else _RECORD
 
     def arguments(self) -> list[Any]:
         """The arguments of `statement`."""
         moved, ends = self._streams.values(), self._ends.values()
+        marks, has_labels = [(*key, *mark) for key, mark in self._marks.items()], any(self._labels)
         return [
             list(self._streams),
             [move.partition for move in moved],
@@ -312,7 +327,8 @@ class Recording:
             [end.log_index for end in ends],
             *_columns(self._parts, 8),
             *_columns(self._events, 10),
-            *(_columns([(*key, *mark) for key, mark in self._marks.items()], 5) if self._marks else ()),
+            *(_columns(marks, 5) if marks or has_labels else ()),
+            *([self._labels] if has_labels else ()),
         ]
 
 

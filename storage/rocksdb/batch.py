@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from allsource.storage.model.entry import CONFIG, Entry, decode_entry, is_filler
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.index_rows import removed_rows
+from allsource.storage.model.index_rows import Row, label_rows, removed_rows
 from allsource.storage.model.log import PartitionWrite, StreamHead, progress_key
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recent import Recent
@@ -53,6 +53,10 @@ def dropping(database: Database, partitions: Iterable[int], meta: Mapping[str, b
     return batch
 
 
+def _label_key(partition: int, row: Row) -> bytes:
+    return keys.label_prefix(partition, row[0]) + keys.pack_u64(row[1])
+
+
 class BatchBuilder:
     """Builds the batch of one `write`."""
 
@@ -71,6 +75,7 @@ class BatchBuilder:
         """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
         self.needs_deletions = False
+        self.has_labels = False
         self.replaced_bytes = 0
         """The size of the records that `replace` has made obsolete."""
         self._database = database
@@ -171,6 +176,12 @@ class BatchBuilder:
                     keys.pack_move(position, generation),
                     self._marks,
                 )
+        if entry.has_labels:
+            self.has_labels = True
+            for row in label_rows(entry):
+                put(
+                    _label_key(entry.partition, row), keys.pack_tag_slice(index, row[4], row[2]), self._tags
+                )
 
     def replace(self, new: Entry) -> None:
         """Replace the stored entries that `new` stands for, and remove the index rows that it lacks."""
@@ -184,10 +195,12 @@ class BatchBuilder:
             index = old[-1].first_index - 1
         assert index == new.first_index - 1, f"entry {partition}/{new.index} begins inside a gap"
         self.batch.put(keys.entry_key(partition, new.index), new.record, self._events)
-        slices, ids, tags, moves = removed_rows(old, new)
+        slices, ids, tags, moves, labels = removed_rows(old, new)
         for rows, family in ((slices, self._slices), (tags, self._tags)):
             for row in rows:
                 delete(keys.prefix_of(partition, row[0]) + keys.pack_u64(row[1]), family)
+        for row in labels:
+            delete(_label_key(partition, row), self._tags)
         for row in moves:
             delete(keys.prefix_of(partition, row[0]) + keys.pack_place(row[1], row[2]), self._marks)
         for row in ids:
@@ -201,6 +214,8 @@ class BatchBuilder:
             delete(keys.entry_key(partition, index), self._events)
             delete(keys.term_key(partition, index), self._meta)
             delete(keys.configuration_key(partition, index), self._meta)
+            for row in label_rows(entry):
+                delete(_label_key(partition, row), self._tags)
             for ordinal, append in enumerate(entry.appends):
                 for part in append.parts:
                     key = prefix + part.stream.encode()

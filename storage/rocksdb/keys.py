@@ -8,6 +8,7 @@ Column families and their rows, with big-endian numbers::
                                                                timestamp_us u64
     ids              partition u16, event id (16 bytes)     -> index u64, ordinal u32
     tags             partition u16, tag, 0x00, first u64    -> index u64, part u32, count u32
+                     partition u16, 0xFF, label digest (16 bytes), first u64 -> the same
     marks            partition u16, name, 0x00, index u64, ordinal u32 -> position u64, generation u64
     meta             'h', partition u16                     -> term u64, commit u64, vote
                      't', partition u16, index u64          -> term u64: the first entry of this term
@@ -17,6 +18,9 @@ Column families and their rows, with big-endian numbers::
 
 Names (of streams, tags and marks) are UTF-8 without control characters, so a 0x00 can only be the end of
 one: the slices of `a` and `a1` never mix, and those of a stream are adjacent, ascending by version.
+
+The rows of labels share the family `tags`, because older releases cannot open a database with another
+family. No UTF-8 contains 0xFF, so they follow the partition's tags.
 
 Index rows are never overwritten. The last slice or move gives the newest state of a stream, tag or mark,
 and a truncation deletes rows.
@@ -28,8 +32,8 @@ import struct
 
 from allsource.storage.model.entry import Place
 from allsource.storage.model.index_rows import IDS as ID_ROWS
+from allsource.storage.model.index_rows import LABEL_SLICES, SLICES, TAG_SLICES, Row
 from allsource.storage.model.index_rows import MARKS as MARK_ROWS
-from allsource.storage.model.index_rows import SLICES, TAG_SLICES, Row
 from allsource.storage.model.log import HardState, MarkAt, StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
 
@@ -68,6 +72,7 @@ pack_move = _MOVE.pack
 LAST = b"\xff" * 8
 """A key suffix that sorts at or after every number."""
 INCARNATION = b"i"
+_LABEL = b"\xff"
 
 
 def stream_key(partition: int, stream: str) -> bytes:
@@ -78,6 +83,16 @@ def stream_key(partition: int, stream: str) -> bytes:
 def prefix_of(partition: int, name: str) -> bytes:
     """The key prefix of exactly the slices of this stream or tag, or the moves of this mark."""
     return b"%b%b\0" % (_PARTITION.pack(partition), name.encode())
+
+
+def label_prefix(partition: int, digest: bytes) -> bytes:
+    """The key prefix in `tags` of the slices with this `index_rows.label_digest`."""
+    return _PARTITION.pack(partition) + _LABEL + digest
+
+
+def is_label(key: bytes) -> bool:
+    """Whether a key of `tags` belongs to a label."""
+    return key[2:3] == _LABEL
 
 
 def stream_of(key: bytes) -> str:
@@ -132,6 +147,10 @@ def _tag_row(key: bytes, value: bytes) -> Row:
     return key[2:-9].decode(), *tag_slice_of(key, value)
 
 
+def _label_row(key: bytes, value: bytes) -> Row:
+    return key[3:-8], *tag_slice_of(key, value)
+
+
 def _id_row(key: bytes, value: bytes) -> Row:
     return key[2:], *place_of(value)
 
@@ -145,6 +164,7 @@ ROWS = {
     ID_ROWS: (IDS, _id_row),
     TAG_SLICES: (TAGS, _tag_row),
     MARK_ROWS: (MARKS, _mark_row),
+    LABEL_SLICES: (TAGS, _label_row),
 }
 """The column family and row decoder of each index that verification checks."""
 

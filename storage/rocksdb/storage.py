@@ -25,6 +25,7 @@ from allsource.storage.files.directory import DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.interface import Checked, Refusal
 from allsource.storage.model.entry import (
+    FORMAT_WITH_LABELS,
     Configuration,
     Entry,
     Place,
@@ -41,7 +42,7 @@ from allsource.storage.model.errors import (
     Overloaded,
     StorageFault,
 )
-from allsource.storage.model.index_rows import Index, Row
+from allsource.storage.model.index_rows import LABEL_SLICES, Index, Row, label_digest
 from allsource.storage.model.log import (
     ConfigurationAt,
     HardState,
@@ -85,6 +86,8 @@ class RocksStorage:
     `_last_read` holds the last entry read in each partition, as a `_Span`.
     """
 
+    log_format_max = FORMAT_WITH_LABELS
+
     def __init__(
         self,
         directory: DataDirectory,
@@ -123,6 +126,7 @@ class RocksStorage:
         try:
             self._directory = migrated(directory, options, read_only=read_only)
             self.has_deletions = self._directory.format.has_deletions
+            self.has_labels = self._directory.format.has_labels
             self._open_or_repair(options, read_only=read_only)
         except BaseException:
             self._directory.release()
@@ -210,6 +214,9 @@ class RocksStorage:
             raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
         if builder.needs_deletions:
             self._allow_deletions()
+        if builder.has_labels and not self.has_labels:
+            self._directory.raise_format(has_labels=True)
+            self.has_labels = True
         self._commit(builder.batch)
         self._tails.update(builder.tails)
         if truncated:
@@ -247,7 +254,7 @@ class RocksStorage:
 
     def _allow_deletions(self) -> None:
         if not self.has_deletions:
-            self._directory.allow_deletions()
+            self._directory.raise_format(has_deletions=True)
             self.has_deletions = True
 
     def _commit(self, batch: Batch) -> None:
@@ -544,6 +551,14 @@ class RocksStorage:
         return _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
 
     @named_faults
+    def label_slices(
+        self, partition: int, label: str, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        prefix = keys.label_prefix(partition, label_digest(label, tag))
+        rows = _rows(self._database.tags.iter(), prefix, from_number, forward=forward)
+        return _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
+
+    @named_faults
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
         for last in self.tag_slices(partition, tag, keys.INDEX_MAX, forward=False, slices_max=1):
             return TagHead(last.first_number + last.count - 1, last.index)
@@ -603,7 +618,10 @@ class RocksStorage:
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
         """All rows of one index, for verification."""
         family, row_of = keys.ROWS[index]
-        return starmap(row_of, self._scan(family, partition))
+        rows = self._scan(family, partition)
+        if family == keys.TAGS:  # it holds two indexes
+            rows = (row for row in rows if keys.is_label(row[0]) == (index is LABEL_SLICES))
+        return starmap(row_of, rows)
 
     def _scan(self, family: str, partition: int) -> Iterator[tuple[bytes, bytes]]:
         """All of a partition's rows in a family, in order of their keys."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from random import Random
 from typing import Protocol, TypeVar
@@ -28,6 +28,8 @@ P = 3
 """The partition for tests that need only one."""
 STREAMS = ("s0", "s1", "s2{t}", "{t}s3", "s4{u}", "$s5{t}")
 """The streams that random histories use."""
+LABELS = ("t", "t1", "kunde:größe")
+"""The labels that they use. One is also the name of a tag."""
 DROPPED = {"dropped": b"yes"}
 """The meta values that `Backend.crash_in_drop` stores with the drop."""
 
@@ -327,6 +329,34 @@ class StorageContract:
                     found = storage.tag_slices(P, tag, number, forward=False, slices_max=slices_max)
                     assert found == _backward(expected, number)[:slices_max]
 
+    def test_label_slices_forward_and_backward_from_any_number(self, backend: Backend) -> None:
+        log, storage = LogModel(P), backend.open()
+        try:
+            storage.write([log.write(log.events(("x", 2)))])
+            assert not storage.has_labels
+            for i in range(8):
+                log.appends(([("x", 1)], []), ([("{t}a", 1 + i % 3), ("x", 2)], []), labels=LABELS[i % 3 :])
+                log.events(("b{t}", 1), ("{u}", 2), labels=LABELS[: i % 2])
+                storage.write([log.write(*log.entries[-2:])])
+                if i == 4:
+                    storage.sync()
+            for label, tag in product((*LABELS, "absent"), ("", "t", "u", "absent")):
+                expected = log.label_slices(label, tag)
+                for number, slices_max in product((0, 1, 5, 6, 17, 40, 2**63 - 1), (1, 100)):
+                    for forward, select in ((True, _forward), (False, _backward)):
+                        found = storage.label_slices(
+                            P, label, tag, number, forward=forward, slices_max=slices_max
+                        )
+                        assert found == select(expected, number)[:slices_max]
+            if backend.reopens():
+                storage.close()
+                storage = backend.open()
+            assert storage.has_labels
+            assert not storage.has_deletions
+            check_equal(storage, [log])
+        finally:
+            storage.close()
+
     def test_a_mark_has_the_value_of_its_last_move_up_to_an_index(self, storage: Storage) -> None:
         log = LogModel(P)
         log.events(("a", 1), marks=[Mark("m", 3, 1), Mark("m1", 9, 9)])
@@ -584,6 +614,9 @@ def check_equal(storage: Storage, logs: Iterable[LogModel]) -> None:
         for tag in {tag_of(stream) for stream in log.streams()} - {""}:
             assert storage.tag_head(p, tag) == log.tag_head(tag)
             assert storage.tag_slices(p, tag, 1, forward=True, slices_max=1 << 20) == log.tag_slices(tag)
+        for label, tag in product(LABELS, ("", "t")):
+            slices = storage.label_slices(p, label, tag, 1, forward=True, slices_max=1 << 20)
+            assert slices == log.label_slices(label, tag)
         for name in {mark.name for e in entries for append in e.appends for mark in append.marks}:
             for index_max in (len(entries), len(entries) // 2):
                 found = storage.mark(p, name, index_max=index_max)
@@ -698,6 +731,7 @@ class RandomHistory:
             term=term,
             seed=random.getrandbits(60),
             data=random.randbytes(random.choice((0, 10, 300))),
+            labels=random.sample(LABELS, random.choice((0, 0, 1, 2))),
         )
 
     def _append(self) -> tuple[list[tuple[str, int]], list[Mark]]:

@@ -19,6 +19,7 @@ from allsource.storage.model.entry import (
     Part,
     chunk_heads,
     make_entry,
+    with_content,
 )
 from allsource.storage.model.log import (
     HardState,
@@ -60,6 +61,12 @@ def new_append(*wanted: tuple[str, int, int, Sequence[Chunk]], marks: Sequence[M
     return NewAppend(Append(tuple(parts), tuple(marks)), tuple(data))
 
 
+def labelled(new: NewAppend, *labels: str) -> NewAppend:
+    """The append with these labels on each of its parts."""
+    parts = tuple(with_content(part, part.chunks, labels) for part in new.append.parts)
+    return NewAppend(Append(parts, new.append.marks), new.data)
+
+
 def together(*appends: NewAppend) -> NewAppend:
     """Merge these appends into one."""
     return NewAppend(
@@ -98,9 +105,10 @@ class LogModel:
         seed: int = 0,
         data: bytes = b"1",
         marks: Sequence[Mark] = (),
+        labels: Sequence[str] = (),
     ) -> Entry:
         """Append an entry with one append of `(stream, count)` events and of `marks`, and return it."""
-        return self.appends((sizes, marks), term=term, seed=seed, data=data)
+        return self.appends((sizes, marks), term=term, seed=seed, data=data, labels=labels)
 
     def appends(
         self,
@@ -108,8 +116,10 @@ class LogModel:
         term: int = 1,
         seed: int = 0,
         data: bytes = b"1",
+        labels: Sequence[str] = (),
     ) -> Entry:
-        """Append an entry with an append for each of `(sizes, marks)`, and return it."""
+        """Append an entry with an append for each of `(sizes, marks)`, and return it. The last append's
+        parts get the `labels`."""
         versions: dict[str, int] = {}
         numbers: dict[str, int] = {}
         made = []
@@ -133,6 +143,7 @@ class LogModel:
                     )
                 )
             made.append(together(*parts, NewAppend(Append((), tuple(marks)), ())))
+        made[-1:] = [labelled(last, *labels) for last in made[-1:]]
         return self._add(EVENTS, term, appends=made)
 
     def noop(self, term: int = 1) -> Entry:
@@ -194,6 +205,14 @@ class LogModel:
             for entry in self.entries
             for number, p in enumerate(entry.parts)
             if tag_of(p.stream) == tag
+        ]
+
+    def label_slices(self, label: str, tag: str) -> list[TagSlice]:
+        return [
+            TagSlice(p.first_tag_number if tag else located.first_position, p.count, entry.index, number)
+            for entry in self.entries
+            for number, located in enumerate(entry.located_parts())
+            if label in (p := located.part).labels and tag in ("", tag_of(p.stream))
         ]
 
     def mark(self, name: str, index_max: int) -> MarkAt | None:

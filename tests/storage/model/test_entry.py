@@ -232,7 +232,8 @@ def test_the_unmodified_record_is_valid() -> None:
     ("header", "says"),
     [
         ({"form": 1}, "unknown format 1, kind 1 or flags 0; a newer version wrote it"),
-        ({"form": 4}, "unknown format 4"),
+        ({"form": 4}, "but no labels"),
+        ({"form": 5}, "unknown format 5"),
         ({"kind": 0}, "kind 0"),
         ({"kind": 4}, "kind 4"),
         ({"kind": 255}, "kind 255"),

@@ -24,7 +24,17 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY, NewEvent
-from allsource.storage.model.index_rows import IDS, INDEXES, MARKS, SLICES, TAG_SLICES, Index, Row
+from allsource.storage.model.index_rows import (
+    IDS,
+    INDEXES,
+    LABEL_SLICES,
+    MARKS,
+    SLICES,
+    TAG_SLICES,
+    Index,
+    Row,
+    label_digest,
+)
 from allsource.storage.model.log import HardState, PartitionState, StreamHead
 from allsource.storage.model.verification import audit
 from tests.storage.logs import LogModel, new_append
@@ -42,7 +52,7 @@ def a_log() -> LogModel:
         ([], [Mark("m", 5, 1)]),
     )
     log.configuration("n1", term=2)
-    log.events(("a{t}", 300), term=2, marks=[Mark("m", 0, 2)])
+    log.events(("a{t}", 300), term=2, marks=[Mark("m", 0, 2)], labels=["x"])
     return log
 
 
@@ -74,6 +84,8 @@ class Stored:
             return [(stream, *piece) for stream in log.streams() for piece in log.slices(stream)]
         if index is TAG_SLICES:
             return [("t", *piece) for piece in log.tag_slices("t")]
+        if index is LABEL_SLICES:
+            return [(label_digest("x", t), *piece) for t in ("", "t") for piece in log.label_slices("x", t)]
         appends = [
             (Place(entry.index, ordinal), append)
             for entry in log.entries
@@ -102,7 +114,7 @@ def errors_of(stored: Stored) -> list[str]:
 def test_correct_indexes_have_no_faults() -> None:
     stored = Stored(a_log())
     assert errors_of(stored) == []
-    assert [len(stored.index_rows(0, index)) for index in INDEXES] == [6, 6, 4, 5]
+    assert [len(stored.index_rows(0, index)) for index in INDEXES] == [6, 6, 4, 5, 2]
 
 
 A2 = next(part.first_id for part in a_log().entries[1].parts)

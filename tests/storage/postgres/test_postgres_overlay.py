@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.entry import Entry, Mark, Place
+from allsource.storage.model.index_rows import TAG_SLICES
 from allsource.storage.model.log import MarkAt, StreamSlice, TagHead, TagSlice
 from allsource.storage.postgres.overlay import Layer, Overlay, page
 from tests.storage.logs import LogModel
@@ -61,7 +62,7 @@ def test_a_truncation_hides_later_entries_of_older_layers() -> None:
     assert overlay.newest("c") is None
     assert overlay.streams() == {"a{t}", "b", "d"}
     assert overlay.tag_head("t") == log.tag_head("t") == TagHead(6, 4)
-    assert overlay.tag_slices("t") == log.tag_slices("t")[3:]
+    assert overlay.slices_in(TAG_SLICES, "t") == log.tag_slices("t")[3:]
     assert overlay.mark("m", INDEX_MAX) == log.mark("m", INDEX_MAX) == MarkAt(8, 0, 4, 1)
     assert overlay.mark("late", INDEX_MAX) is None
     assert overlay.bound == 4
@@ -106,7 +107,7 @@ def test_entries_written_after_a_truncation_are_visible() -> None:
             for part in append.parts:
                 assert overlay.place_of_append(part.first_id) == Place(entry.index, ordinal)
     assert overlay.tag_head("t") == log.tag_head("t")
-    assert overlay.tag_slices("t") == [piece for piece in log.tag_slices("t") if piece.index > 3]
+    assert overlay.slices_in(TAG_SLICES, "t") == [piece for piece in log.tag_slices("t") if piece.index > 3]
     assert [overlay.mark("m", index) for index in (5, 6)] == [log.mark("m", index) for index in (5, 6)]
 
 
@@ -136,7 +137,7 @@ def test_a_truncation_within_a_layer_does_not_affect_the_database() -> None:
     log.cut(5)
     overlay = Overlay((older,), P)
     assert overlay.newest("a{t}") == log.slices("a{t}")[-1]
-    assert overlay.tag_slices("t") == log.tag_slices("t")[3:]
+    assert overlay.slices_in(TAG_SLICES, "t") == log.tag_slices("t")[3:]
     assert overlay.mark("m", INDEX_MAX) == log.mark("m", INDEX_MAX)
     share.truncate(4)
     assert (share.floor, share.cuts, share.entries) == (4, False, [])

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit, urlunsplit
 import asyncpg
 import pytest
 
-from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import (
     ForeignDirectory,
     FormatTooNew,
@@ -21,6 +20,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.log_tables import STORED_FORMAT_MAX
 from allsource.storage.postgres.migrate import (
     DELETION_VERSION,
     NODE,
@@ -138,7 +138,7 @@ async def test_a_newer_schema_is_rejected_and_left_unchanged(made: Any, target: 
 
 
 async def test_a_newer_log_format_is_rejected(made: Any, target: Target) -> None:
-    await made.execute(f"UPDATE store SET log_format = {FORMAT_WITH_DELETIONS + 1}")
+    await made.execute(f"UPDATE store SET log_format = {STORED_FORMAT_MAX + 1}")
     with pytest.raises(FormatTooNew, match=r"log format 4.*start the newer version"):
         await prepare(made, target, OURS)
 
