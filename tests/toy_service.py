@@ -16,6 +16,7 @@ from allsource.cluster.protocol.requests import (
     ChunkSlice,
     ClusterView,
     DescribeCluster,
+    FindEventId,
     ListStreams,
     MarkState,
     PartitionPage,
@@ -67,6 +68,8 @@ class ToyStore:
                 return self.read_mark(request)
             case ListStreams():
                 return self.list_streams(request)
+            case FindEventId():
+                return PartitionPage(request.partition, 0, 0, False, ())
             case ReadStats():
                 return self.read_stats(request)
             case DescribeCluster():

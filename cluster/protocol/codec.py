@@ -32,6 +32,7 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DescribeCluster,
     Failure,
+    FindEventId,
     GroupHeartbeat,
     Lag,
     ListStreams,
@@ -87,6 +88,7 @@ class Op(IntEnum):
     PING = 11
     ON_BEHALF = 12
     READ_LAG = 13
+    FIND_EVENT_ID = 14
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -120,6 +122,7 @@ REQUESTS = (
     _request(Op.READ_STATS, ReadStats, required=4),
     _request(Op.PING, Ping, required=0),
     _request(Op.READ_LAG, ReadLag, required=8),
+    _request(Op.FIND_EVENT_ID, FindEventId, required=5),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 

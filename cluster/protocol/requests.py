@@ -138,7 +138,21 @@ class ReadLag(NamedTuple):
         )
 
 
-LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag
+class FindEventId(NamedTuple):
+    """Find a partition's events with this id. The result is a backward `PartitionPage`.
+
+    With a `from_position` of 0, the node consults its index and scans the newest events. Otherwise it scans
+    backward from that position. A `next_from` other than 0 says where the scan must continue.
+    """
+
+    partition: Natural
+    event_id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    from_position: Natural = 0
+    local: bool = False
+    token: str = ""
+
+
+LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag | FindEventId
 """The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | GroupHeartbeat
 

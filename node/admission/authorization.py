@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     DescribeCluster,
+    FindEventId,
     GroupHeartbeat,
     ListStreams,
     OnBehalf,
@@ -200,6 +201,11 @@ def _read_lag(rights: Rights, request: ReadLag) -> MissingGrant | None:
     return None if "ops" in rights.roles else _read_all(rights, request)
 
 
+def _read_anything(rights: Rights, request: FindEventId) -> MissingGrant | None:
+    """`redaction` removes the events that the user may not read."""
+    return None if rights.roles & {"read", "ops"} else MissingGrant("read")
+
+
 def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
     return None if rights.read_tags.covers(request.tag) else MissingGrant("read", "tag", request.tag)
 
@@ -239,6 +245,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     ListStreams: _read_all,
     ReadStats: _read_stats,
     ReadLag: _read_lag,
+    FindEventId: _read_anything,
     DescribeCluster: _allow_any_user,
     Ping: _allow_any_user,
     PassOn: _for_nodes,

@@ -18,6 +18,7 @@ from allsource.cluster.protocol.requests import (
     ChunkSlice,
     ClusterView,
     DescribeCluster,
+    FindEventId,
     ListStreams,
     PartitionPage,
     ReadPartition,
@@ -27,6 +28,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     StreamsPage,
 )
+from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Rights
 from allsource.node.admission.users import User
 from allsource.storage.model.chunks import Chunk, pack_events
@@ -56,6 +58,8 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         if user.is_superuser or user.has("ops"):
             return reply
         return lambda outcome: reply(_readable_records(user.rights, outcome))
+    if type(request) is FindEventId and not user.is_superuser:
+        return lambda outcome: reply(_readable_events(user, outcome))
     if type(request) not in _REDACTED or user.is_superuser or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
@@ -91,6 +95,18 @@ def _readable_records(rights: Rights, outcome: Result | AllsourceError) -> Resul
     if not isinstance(outcome, StreamPage):
         return outcome
     slices = [piece for piece in outcome.slices if _may_read(rights, record_in(piece.chunk)[0].stream)]
+    return outcome._replace(slices=tuple(slices))
+
+
+def _readable_events(user: User, outcome: Result | AllsourceError) -> Result | AllsourceError:
+    """A page without the events that the user can read neither in their stream nor under their tag."""
+    if not isinstance(outcome, PartitionPage):
+        return outcome
+    slices = [
+        piece
+        for piece in outcome.slices
+        if _may_read(user.rights, piece.stream) or refusal(user, ReadStream(piece.stream)) is None
+    ]
     return outcome._replace(slices=tuple(slices))
 
 

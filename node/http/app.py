@@ -35,6 +35,7 @@ from allsource.node.http.guards import (
     is_preflight,
     preflight_response,
 )
+from allsource.node.http.ids import IdRoutes
 from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
@@ -142,6 +143,7 @@ def make_app(
     routes: list[object] = [
         WriteRoutes(*shared),
         ReadRoutes(*shared),
+        IdRoutes(*shared),
         subscriptions,
         GroupRoutes(*shared),
         RetentionRoutes(*shared, audit, retention, peers),

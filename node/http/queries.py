@@ -88,6 +88,7 @@ TIMEOUTS = (
     Parameter("X-Request-Timeout", "header", "Like `timeout`, which takes precedence.", schemas.TIMEOUT),
 )
 
+_PLACE = re.compile(schemas.PLACE["pattern"])
 _DURATION = re.compile(r"([1-9][0-9]{0,4})(ms|s)?")
 _NAME_SEGMENT = 3  # of ("/", "v1", "streams", STREAM, ...), and of tags and groups
 _MARK_SEGMENT = 5  # of ("/", "v1", "partitions", PARTITION, "marks", NAME)
@@ -218,6 +219,17 @@ class Query:
             return as_microseconds(read_time(text))
         except ValueError:
             raise InvalidRequest(f"query parameter {name!r} must be {TIME_FORMS}, not {text!r}") from None
+
+    def place(self, name: str) -> tuple[int, int] | None:
+        """A partition and a position; None if it is not given."""
+        text = self._values.get(name)
+        if text is None:
+            return None
+        if match := _PLACE.fullmatch(text):
+            return int(match[1]), min(int(match[2]), VERSION_MAX)
+        raise InvalidRequest(
+            f"query parameter {name!r} must be PARTITION:POSITION, like 8:120, not {text!r}"
+        )
 
     def beginning(self, name: str) -> str:
         """A prefix of stream names, or a bound to compare them with."""

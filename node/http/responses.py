@@ -111,7 +111,7 @@ def form_of(request: web.Request) -> str:
     return _MSGPACK_OF_VALUES if form == MSGPACK and request.app.get(MSGPACK_VALUES) else form
 
 
-def link_header(request: web.BaseRequest, form: str, next_from: int) -> dict[str, str]:
+def link_header(request: web.BaseRequest, form: str, next_from: int | str | None) -> dict[str, str]:
     """The `Link` header to the next page (RFC 8288), for which a CloudEvents batch has no field. It is
     relative, so that it also works behind a proxy."""
     if form != CLOUD_EVENTS or not next_from:
@@ -120,7 +120,8 @@ def link_header(request: web.BaseRequest, form: str, next_from: int) -> dict[str
     return {"Link": f'<?{query}>; rel="next"'}
 
 
-def _page(form: str, fields: Mapping[str, Any], events: list[Event]) -> bytes:
+def events_body(form: str, fields: Mapping[str, Any], events: list[Event]) -> bytes:
+    """The body with these fields, and then the events."""
     if form == CLOUD_EVENTS:
         return batch(events)
     if form == MSGPACK:
@@ -129,7 +130,7 @@ def _page(form: str, fields: Mapping[str, Any], events: list[Event]) -> bytes:
         try:
             return _pack({**fields, "events": [_with_values(_event_map(event)) for event in events]})
         except (ValueError, OverflowError, RecursionError):  # msgpack has no integers beyond 64 bits
-            return _page(MSGPACK, fields, events)
+            return events_body(MSGPACK, fields, events)
     head = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
     return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
 
@@ -187,7 +188,7 @@ def page_body(form: str, page: Page, asked: PageRead) -> bytes:
     fields["next_from"] = page.next_from or None
     if page.deleted:
         fields["deleted"] = page.deleted
-    return _page(form, fields, _wanted(page, asked))
+    return events_body(form, fields, _wanted(page, asked))
 
 
 def _wanted(page: Page, asked: PageRead) -> list[Event]:

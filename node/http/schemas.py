@@ -66,6 +66,7 @@ EXPECTED: Schema = {
 FLAG: Schema = {"type": "boolean", "default": False}
 MOMENT: Schema = {"type": "string", "format": "date-time"}
 TOKEN: Schema = {"type": "string", "pattern": "^([0-9]{1,6}:[0-9]{1,19})?$"}
+PLACE: Schema = {"type": "string", "pattern": "^([0-9]{1,6}):([0-9]{1,19})$"}
 TIMEOUT: Schema = {
     "type": "string",
     "pattern": "^(([1-9][0-9]{0,3}|[1-5][0-9]{4}|60000)(ms)?|([1-9]|[1-5][0-9]|60)s)$",

@@ -18,6 +18,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ClusterView,
     DescribeCluster,
+    FindEventId,
     GroupHeartbeat,
     Lag,
     ListStreams,
@@ -67,6 +68,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
     ListStreams: StreamsPage,
     ReadStats: StatsPage,
     ReadLag: Lag,
+    FindEventId: PartitionPage,
     DescribeCluster: ClusterView,
     Ping: Pong,
 }

@@ -8,5 +8,6 @@ Modules
     runs       collects a page's events from chunks, within the page's limits
     filters    selects parts of entries by event type and stream prefix
     committed  finds the end of a stream or tag as of a log index or a time
+    ids        finds events by their id
     entries    a cache of decoded log entries
 """

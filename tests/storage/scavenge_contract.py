@@ -47,6 +47,7 @@ class Writer:
         self.term = 1
         self.window_start_us = NEVER
         self.data = {}
+        self.appended = []
 
     @property
     def last(self):
@@ -88,6 +89,7 @@ class Writer:
             appends=appends,
         )
         self.storage.write([PartitionWrite(P, HardState(self.term, "", entry.index), None, [entry])])
+        self.appended += [event for event in entry.events() if event.stream[0] != SYSTEM_PREFIX]
         self.data |= {(e.stream, e.version): e for e in entry.events() if e.stream[0] != SYSTEM_PREFIX}
         return [one.error for one in decisions if isinstance(one, ExpectationFailed)]
 

@@ -7,7 +7,6 @@ that this user could send itself: a listing for each granted prefix, and a read 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -52,7 +51,6 @@ GROUPS_MAX = 100
 PARKED_MAX = 500
 """The most parked events in one page. Each takes a read."""
 BODY_BYTES_MAX = 4 << 10
-PLACE = re.compile("([0-9]{1,6}):([0-9]{1,19})")
 """A partition and a position, after which a page of parked events starts."""
 
 _NAME = (
@@ -63,7 +61,7 @@ _AFTER = Parameter(
     "after",
     "query",
     "Only events after this `PARTITION:POSITION`.",
-    {"type": "string", "pattern": f"^{PLACE.pattern}$"},
+    schemas.PLACE,
 )
 _READ = (CONSISTENCY[0], *TIMEOUTS)
 _CHANGE_ERRORS = (*APPENDS, *WITH_BODY, NotFound, OutcomeUnknown)
@@ -138,7 +136,7 @@ class GroupRoutes(ServiceRoutes):
     async def list_parked(self, request: web.Request) -> web.Response:
         """List a consumer group's parked events (dead letters)."""
         query = Query(request)
-        after, limit = _place(query.optional("after")), query.limit(PARKED_MAX)
+        after, limit = query.place("after") or (0, -1), query.limit(PARKED_MAX)
         store = self._store(request)
         group = await _existing(store, group_in(request))
         events = await self.parked.page(store, group.name, after, limit + 1)
@@ -291,14 +289,6 @@ async def _existing(store: ServiceStore, name: str) -> GroupControl:
 async def _check_empty(request: web.Request) -> None:
     if (await read_bytes(request, BODY_BYTES_MAX)).strip() not in (b"", b"{}"):
         raise InvalidRequest("this route takes no body")
-
-
-def _place(after: str | None) -> tuple[int, int]:
-    if after is None:
-        return 0, -1
-    if match := PLACE.fullmatch(after):
-        return int(match[1]), int(match[2])
-    raise InvalidRequest(f"query parameter 'after' must be PARTITION:POSITION, like 8:120, not {after!r}")
 
 
 def _respond(request: web.Request, body: Mapping[str, Any]) -> web.Response:

@@ -7,6 +7,7 @@ their statistics have their own size limit.
 from __future__ import annotations
 
 from allsource.cluster.protocol.requests import (
+    FindEventId,
     Lag,
     ListStreams,
     LogRead,
@@ -14,6 +15,7 @@ from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadLag,
     ReadMark,
+    ReadPartition,
     ReadStats,
     StatsPage,
     StreamPage,
@@ -22,6 +24,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.reading.backlog import Backlog
+from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
 
 Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage | Lag
@@ -45,6 +48,8 @@ class Pages(LogReader):
             return self._stats(request, bound)
         if isinstance(request, ReadLag):
             return self._lag(request, bound)
+        if isinstance(request, FindEventId):
+            return self._with_id(request, bound)
         return self.page(request, partition, bound)
 
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:
@@ -64,6 +69,14 @@ class Pages(LogReader):
         last = self.last_position(partition, bound)
         count = backlog.count(request.position + 1, last)
         return Lag(partition, last, count.events, count.is_exact)
+
+    def _with_id(self, request: FindEventId, bound: int) -> PartitionPage:
+        partition, position = request.partition, request.from_position
+        page = self._page(partition, ReadPartition(partition), self.deletions.at(partition, bound))
+        lookup = IdLookup(self._log, page, partition, bound, request.event_id)
+        last = self.last_position(partition, bound)
+        next_from = lookup.scan(min(position, last)) if position else lookup.first_page(last)
+        return PartitionPage(partition, last, next_from, False, tuple(page.slices))
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
         infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)

@@ -19,6 +19,7 @@ from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     ChunkSlice,
+    FindEventId,
     Lag,
     ListStreams,
     OnBehalf,
@@ -250,7 +251,8 @@ def test_a_peer_is_told_from_one_of_0_2_by_its_log_format() -> None:
     [
         [1, PARTS, -1, [], -1, 5],
         [13, *ReadLag(3, 0)],
-        [14],
+        [14, *FindEventId(3, bytes(16))],
+        [99],
         [3, *ReadPartition(3, token="4:0")[:12]],
         [3, *ReadPartition(3, token="soon")[:12]],
     ],
@@ -263,7 +265,7 @@ def test_every_sample_survives_the_translation() -> None:
     for request in REQUESTS:
         if isinstance(request, ListStreams):
             request = request._replace(limit=min(request.limit, 2**24 - 1))
-        if not isinstance(request, ReadLag) and getattr(request, "token", "") != "3:99":
+        if not isinstance(request, ReadLag | FindEventId) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
         connection = Connection()

@@ -37,6 +37,7 @@ from allsource.cluster.protocol.requests import (
     ChunkSlice,
     ClusterView,
     DescribeCluster,
+    FindEventId,
     GroupHeartbeat,
     Lag,
     ListStreams,
@@ -153,6 +154,7 @@ REQUESTS: list[Request] = [
     ReadPartition(31, history=2**21 - 1),
     ReadPartition(31, prefix="order-", notices=True),
     OnBehalf("orders", PassOn(ReadTag("t", history=7))),
+    FindEventId(3, b"an id of 16 byte", 70),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)

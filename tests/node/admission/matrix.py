@@ -8,11 +8,13 @@ code, and checks that it covers everything that the real APIs accept.
 from __future__ import annotations
 
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
     DescribeCluster,
+    FindEventId,
     GroupHeartbeat,
     ListStreams,
     OnBehalf,
@@ -160,6 +162,7 @@ REQUESTS = [
     Row(ReadLag(1, 0), READ_ALL | OPS),
     Row(ReadLag(1, 0, "order-"), READ_ORDERS | OPS),
     Row(ReadLag(1, 0, prefixes=("order-", "payment-")), READ_ALL | OPS),
+    Row(FindEventId(1, bytes(16)), READ_ORDERS | OPS),
     Row(DescribeCluster(), EVERYBODY),
     Row(Ping(), EVERYBODY),
     Row(PassOn(ReadStream("order-1")), READ_ORDERS),
@@ -230,6 +233,7 @@ ROUTES = [
     ),
     Route("GET /v1/tags/{tag}/events", "/v1/tags/order-7/events", READ_ORDERS),
     Route("GET /v1/tags/{tag}/events", "/v1/tags/invoice-7/events", READ_ALL),
+    Route("GET /v1/ids/{event_id}/events", f"/v1/ids/{UUID(int=1)}/events", READ_ORDERS | OPS),
     Route("GET /v1/subscribe", "/v1/subscribe", READ_ALL),
     Route("GET /v1/subscribe", "/v1/subscribe?partition=1&from=end", READ_ALL),
     Route("GET /v1/subscribe", "/v1/subscribe?prefix=order-", READ_ORDERS),

@@ -94,6 +94,7 @@ def url_of(route: str) -> str:
         .replace("{partition}", "1")
         .replace("{name}", "n")
         .replace("{tag}", "t")
+        .replace("{event_id}", "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c")
     )
 
 
