@@ -76,7 +76,6 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.retention.peers import PeerRequests
 from allsource.node.status import NodeStatus, shared
 from allsource.storage.interface import Storage
-from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
 from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
 from allsource.storage.open import open_storage
 
@@ -245,6 +244,7 @@ class Parts:
             self._log,
             on_admitted=self._on_admitted,
             certificates=self._dials_with,
+            log_format=self.storage.log_format_max,
         )
 
     def _build_status(self) -> NodeStatus:
@@ -290,6 +290,7 @@ class Parts:
                 has_many_users=self._shares.compete,
                 tag_bytes_of=lambda user: self._accounts.limits_of(user).tag_bytes,
                 deletion_refusal=self._formats.deletion_refusal,
+                format_4_refusal=self._formats.format_4_refusal,
             )
         )
 
@@ -339,7 +340,7 @@ class Parts:
             deprecated_client_keys=settings.deprecated_client_keys,
             compiled=loading.is_used(),
             formats=self._formats,
-            log_format=FORMAT_WITH_DELETIONS,
+            log_format=self.storage.log_format_max,
         )
         faults = FaultLog(self._log, self._instruments, clock_us)
         return Server(

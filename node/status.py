@@ -206,6 +206,7 @@ class NodeStatus:
             replication_factor=newest.replication_factor,
             map_version=newest.version,
             has_deletions=self._storage.has_deletions,
+            has_labels=self._storage.has_labels,
             stored_bytes=self._stored_bytes(),
             nodes=tuple(map(self._node, newest.members)),
             partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),

@@ -53,7 +53,10 @@ class NodeView(Status, frozen=True, kw_only=True):
     ] = None
     log_format: Annotated[
         int | None,
-        Meta(description="The newest log format that the member reads. Deletion needs 3. Null if unknown."),
+        Meta(
+            description="The newest log format that the member reads. Deletion needs 3, and labels need 4."
+            " Null if unknown."
+        ),
     ] = None
     address: str
     http_address: str
@@ -138,6 +141,7 @@ class ClusterView(Status, frozen=True, kw_only=True):
     replication_factor: int = 0
     map_version: int = 0
     has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")] = False
+    has_labels: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")] = False
     stored_bytes: _Count = 0
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]

@@ -1,8 +1,9 @@
 """Tells peers which log format each member can read.
 
-Deletion records, rewritten entries and gaps have log format 3, which release 0.2 cannot read. In a
-handshake, each peer sends what it knows about every member, so that a node also learns about members that
-are down. A peer that sends nothing reads format 2. `node.bootstrap.member_formats` stores the reports.
+Deletion records, rewritten entries and gaps have log format 3, which release 0.2 cannot read. Labels
+have format 4, which 0.3 cannot read either. In a handshake, each peer sends what it knows about every
+member, so that a node also learns about members that are down. A peer that sends nothing reads format 2.
+`node.bootstrap.member_formats` stores the reports.
 """
 
 from __future__ import annotations
@@ -11,9 +12,16 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 from allsource.cluster.protocol.incarnations import Start
+from allsource.storage.model.entry import FORMAT
 
 FORMAT_HEADER = "X-Allsource-Log-Format"
 """The HTTP header with the format of a node that asks to join. 0.2 rejects unknown body fields."""
+
+
+def format_in(headers: Mapping[str, str]) -> int:
+    """The format that a node reports in its request to join."""
+    value = headers.get(FORMAT_HEADER, "")
+    return int(value) if value.isascii() and value.isdigit() and len(value) < 4 else FORMAT
 
 
 class FormatReport(NamedTuple):

@@ -121,6 +121,8 @@ class DiallerAdapter:
             raise self._too_old("delete events")
         if deletion and (has_time or deletion != deletion.as_recorded()):
             raise self._too_old(f"import the deletions of stream {deletion.stream!r}")
+        if request.labels:
+            raise self._too_old("store labels")
         if request.timestamp_us is None:
             return request
         if self._is_0_2:

@@ -1,8 +1,8 @@
-"""Keeps deletion records away from members that cannot read them.
+"""Keeps records away from members that cannot read their log format.
 
-Until a store has deletions, a node of release 0.2 may be a member, and blocks all deletion. From then
-on, such a node is refused instead. What each member could read at its newest known start is stored, so a
-member that is down does not block deletion if it was upgraded before it stopped.
+Until a store has deletions, a node of release 0.2 may be a member, and blocks all deletion. From then on,
+such a node is refused instead. Labels do the same with release 0.3. What each member could read at its
+newest known start is stored, so a member that is down blocks nothing if it was upgraded before it stopped.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from allsource.node.replica.exit import ending_on_failure
 from allsource.node.requests.internal import PendingResult
 from allsource.node.requests.routing.forwarding import Peers
 from allsource.storage.interface import Storage
-from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
+from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS
 from allsource.storage.model.errors import Unavailable, UpgradeRequired
 
 ASK_TIMEOUT_MS = 1_000
@@ -40,23 +40,33 @@ class MemberFormats:
         self._log = log
         self._me = me = store.identity
         self._known = read_reports(msgspec.json.decode(store.get_meta(_KEY) or b"{}"))
-        self._known[me.replica_id] = FormatReport(me.incarnation, FORMAT_WITH_DELETIONS)
-        self._had_deletions = store.has_deletions
+        self._known[me.replica_id] = FormatReport(me.incarnation, store.log_format_max)
+        self._polled_format = self._stored_format()
 
     def deletion_refusal(self) -> UpgradeRequired | None:
         """Why this node must not write a record of log format 3 now, or None if it may."""
-        if self._store.has_deletions:
+        return self._refusal(FORMAT_WITH_DELETIONS, "deletion", "removed")
+
+    def format_4_refusal(self, feature: str) -> UpgradeRequired | None:
+        """Why this node must not accept an append with a feature of log format 4 now, or None if it may."""
+        return self._refusal(FORMAT_WITH_LABELS, f"an append with {feature}", "written")
+
+    def _refusal(self, log_format: int, what: str, effect: str) -> UpgradeRequired | None:
+        if self._stored_format() >= log_format:
             return None
         members = [member.id for member in self._bootstrap.map.members if not is_awaited(member)]
-        outdated = [node for node in members if (self.format_of(node) or FORMAT) < FORMAT_WITH_DELETIONS]
+        outdated = [node for node in members if (self.format_of(node) or FORMAT) < log_format]
         if not outdated:
             return None
         return UpgradeRequired(
-            "deletion needs a version that supports it on every member, and these members have not been "
+            f"{what} needs a version that supports it on every member, and these members have not been "
             f"seen running one: {', '.join(outdated)}. Upgrade and start them, or remove them from the "
-            "cluster. Nothing was removed",
+            f"cluster. Nothing was {effect}",
             nodes=outdated,
         )
+
+    def _stored_format(self) -> int:
+        return _format_with(deletions=self._store.has_deletions, labels=self._store.has_labels)
 
     def format_of(self, node: str) -> int | None:
         """The newest log format that a member read at its last known start, or None if that is unknown."""
@@ -83,8 +93,8 @@ class MemberFormats:
 
     def check(self, peer: str, start: Start, reports: Reports) -> None:
         """See `FormatCheck.check`."""
-        if self._store.has_deletions and _own_report(start, reports).log_format < FORMAT_WITH_DELETIONS:
-            raise ProtocolError("version", _too_old(peer))
+        if _own_report(start, reports).log_format < (needed := self._stored_format()):
+            raise ProtocolError("version", _too_old(peer, needed))
 
     def learn(self, start: Start, reports: Reports) -> None:
         """See `FormatCheck.learn`."""
@@ -102,38 +112,50 @@ class MemberFormats:
             self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
 
     def poll(self, disconnect: Callable[[str, ProtocolError], None]) -> None:
-        """When the store gets its first deletion, disconnect the peers that have been downgraded since the
-        leader allowed it. Call this regularly."""
-        if self._had_deletions or not self._store.has_deletions:
+        """When the store gets its first record of a newer format, disconnect the peers that have been
+        downgraded since the leader allowed it. Call this regularly."""
+        needed = self._stored_format()
+        if needed == self._polled_format:
             return
-        self._had_deletions = True
+        self._polled_format = needed
         for peer in list(self._bootstrap.addresses):
-            if self.format_of(peer) == FORMAT:
-                disconnect(peer, ProtocolError("version", _too_old(peer)))
+            if (self.format_of(peer) or needed) < needed:
+                disconnect(peer, ProtocolError("version", _too_old(peer, needed)))
 
     # -- joining
 
-    async def check_newcomer(self, node: str, peers: Peers) -> None:
-        """Raise `UpgradeRequired` for a newcomer that reads only log format 2, if any member that responds
-        has deletions. This node may host none of their partitions."""
+    async def check_newcomer(self, node: str, log_format: int, peers: Peers) -> None:
+        """Raise `UpgradeRequired` for a newcomer that reads up to `log_format`, if any member that responds
+        has stored a newer one. This node may host none of their partitions."""
 
-        async def has_deletions(peer: str) -> bool:
+        async def stored_format(peer: str) -> int:
             pending = PendingResult()
             peers.request(peer, DescribeCluster(), ASK_TIMEOUT_MS, pending.reply)
             view = await pending.future
-            return isinstance(view, ClusterView) and view.value.get("has_deletions") is True
+            status = view.value if isinstance(view, ClusterView) else {}
+            return _format_with(
+                deletions=status.get("has_deletions") is True, labels=status.get("has_labels") is True
+            )
 
-        others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]
-        if self._store.has_deletions or any(await asyncio.gather(*map(has_deletions, others))):
-            raise UpgradeRequired(_too_old(node), nodes=[node])
+        needed = self._stored_format()
+        if needed <= log_format < FORMAT_WITH_LABELS:
+            others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]
+            needed = max(await asyncio.gather(*map(stored_format, others)), default=needed)
+        if needed > log_format:
+            raise UpgradeRequired(_too_old(node, needed), nodes=[node])
+
+
+def _format_with(*, deletions: bool, labels: bool) -> int:
+    return FORMAT_WITH_LABELS if labels else FORMAT_WITH_DELETIONS if deletions else FORMAT
 
 
 def _own_report(start: Start, reports: Reports) -> FormatReport:
     return reports.get(start.replica_id, FormatReport(start.incarnation, FORMAT))
 
 
-def _too_old(node: str) -> str:
-    return (
-        f"node {node} runs a version that cannot read deletion records, and this cluster has deleted "
-        f"events; upgrade allsource on {node} and start it again"
-    )
+def _too_old(node: str, needed: int) -> str:
+    records = "deletion records, and this cluster has deleted events"
+    if needed == FORMAT_WITH_LABELS:
+        records = "log format 4, and this cluster has stored labels or timers"
+    advice = f"upgrade allsource on {node} and start it again"
+    return f"node {node} runs a version that cannot read {records}; {advice}"

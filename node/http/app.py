@@ -114,7 +114,7 @@ def make_app(
     - `checkpoints` enables `/v1/checkpoints`, and `backups` enables `/v1/backup`.
     - `scavenging` enables `/v1/scavenge`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
-    - `check_old_node` decides whether a node of release 0.2 may join.
+    - `check_old_node` decides whether a node of an older release may join.
     - `retention` previews changes of the retention policies, with the help of its `peers`.
     - `console` enables `/ui/`, and cross-origin requests from the members' pages.
     - `activity` returns the recent history of the cluster, or None until the node has joined.

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.cluster.protocol.log_formats import FORMAT_HEADER
+from allsource.cluster.protocol.log_formats import format_in
 from allsource.config.fields import fields_of
 from allsource.config.schema import NODES_MAX, NodeSettings
 from allsource.node.activity.recorder import ActivityRecorder
@@ -42,8 +42,8 @@ ACTIVITY_EFFORT = 32 << 10
 """The cost of a complete activity report in bytes parsed: two of them per loop iteration."""
 
 Change = Callable[[ClusterMap], ClusterMap]
-OldNodeCheck = Callable[[str], Awaitable[None]]
-"""Raises `UpgradeRequired` if this node, which runs release 0.2, must not join."""
+OldNodeCheck = Callable[[str, int], Awaitable[None]]
+"""Raises `UpgradeRequired` if this node, which reads up to this log format, must not join."""
 
 
 _Factor = Annotated[
@@ -237,8 +237,8 @@ class MembershipRoutes:
         asked, controller = body.decoded(kind), _joined(self.controller())
 
         async def change() -> ClusterMap:
-            if isinstance(asked, Newcomer) and self.check_old_node and FORMAT_HEADER not in request.headers:
-                await self.check_old_node(asked.id)
+            if isinstance(asked, Newcomer) and self.check_old_node:
+                await self.check_old_node(asked.id, format_in(request.headers))
             return await act(controller, asked)
 
         what = f"{name} {_affected_members(asked)}"

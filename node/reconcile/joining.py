@@ -27,7 +27,7 @@ from allsource.cluster.sockets.http import connector, first_result, why_no_respo
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
 from allsource.storage.concurrency.event_loop import keep_running
-from allsource.storage.model.entry import FORMAT_WITH_DELETIONS
+from allsource.storage.model.entry import FORMAT_WITH_LABELS
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
@@ -51,9 +51,12 @@ class Joining:
         *,
         on_admitted: Callable[[ClusterMap], None],
         certificates: NodeCertificates | None = None,
+        log_format: int = FORMAT_WITH_LABELS,
     ) -> None:
         """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body.
-        `on_admitted` receives the cluster map once this node has been added."""
+        `on_admitted` receives the cluster map once this node has been added. `log_format` is the newest
+        that its store can hold."""
+        self._log_format = log_format
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
         self._addresses = list(addresses)
@@ -88,7 +91,7 @@ class Joining:
 
     async def _ask_one(self, session: aiohttp.ClientSession, address: str) -> ClusterMap | None:
         headers = signed_headers(self._secret, "POST", JOIN_PATH, self._body)
-        headers[FORMAT_HEADER] = str(FORMAT_WITH_DELETIONS)
+        headers[FORMAT_HEADER] = str(self._log_format)
         try:
             async with session.post(
                 f"{self._scheme}://{address}{JOIN_PATH}",

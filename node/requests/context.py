@@ -218,6 +218,8 @@ class RequestContext:
             self.size += request.data_bytes()
             if request.marks:
                 self.size += MARK_BYTES * len(request.marks)
+            if request.labels:
+                self.size += TYPE_BYTES * sum([len(labels) for labels in request.labels])
         else:
             self.local = request.local
             if isinstance(request, PageRead):

@@ -101,10 +101,13 @@ class Service:
         in_flight_max: int,
         held_bytes_max: int,
         deletion_refusal: Callable[[], AllsourceError | None] = lambda: None,
+        format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None,
     ) -> None:
         """`describe` builds the response to `GET /v1/cluster`. `scheduler` limits how many retries start in
         one loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
-        flight. `deletion_refusal` returns why deletions are not allowed now."""
+        flight. `deletion_refusal` returns why deletions are not allowed now, and `format_4_refusal` why a
+        feature of log format 4 is not."""
+        self.format_4_refusal = format_4_refusal
         self.deletion_refusal = deletion_refusal
         self._router = router
         self._batcher = batcher
@@ -204,8 +207,11 @@ class Service:
         self._start(context)
 
     def _partition_of_append(self, request: AppendRequest, is_trusted: bool) -> int:
-        """The append's partition. Raises the reason if it may not write to its system stream now."""
+        """The append's partition. Raises the reason if it may not write to its system stream, or use
+        log format 4, now."""
         partition = partition_of_append(request, self._partition_count)
+        if request.labels and (too_early := self.format_4_refusal("labels")) is not None:
+            raise too_early
         if stream := system_stream_of(request):
             if partition == self._partition_count and not is_trusted:
                 check_own_stream(stream)

@@ -82,6 +82,7 @@ from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition
+from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import Consistency
@@ -433,7 +434,7 @@ class Client:
         if IN_BATCH_HANDLER.get() and request.parts and not as_is:
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
             return append_each_once(request, send, compress=self._compress)
-        size = _REQUEST_BYTES
+        size = _REQUEST_BYTES + (label_bytes(request.labels) if request.labels else 0)
         for part in request.parts:
             for chunk in part.chunks:
                 size += len(chunk.data) + _REQUEST_BYTES

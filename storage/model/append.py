@@ -6,9 +6,9 @@ The order of the checks is part of the contract (RULES.md rule 27):
    raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
 2. *Is it a retry?* Each part is identified by its first event id. A retry gets the original result, even if
    its expected version is long out of date. Its marks are ignored, because they moved with the original.
-   The same ids with different events are a conflict (`result_of_retry`). Once all events of an append have
-   been deleted for the deduplication window, its ids count as unused. An append of marks alone has no
-   event ids: it is a retry if every mark already has exactly the requested value.
+   The same ids with other events or labels are a conflict (`result_of_retry`). Once all events of an
+   append have been deleted for the deduplication window, its ids count as unused. An append of marks alone
+   has no event ids: it is a retry if every mark already has exactly the requested value.
 3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
    number, then each stream at its expected version. The first failure rejects the whole append.
 4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
@@ -61,7 +61,16 @@ from allsource.storage.model.deletions import (
     mark_name,
     record_of,
 )
-from allsource.storage.model.entry import Append, Mark, NewAppend, Part, Place, StoredAppend, chunk_heads
+from allsource.storage.model.entry import (
+    Append,
+    Mark,
+    NewAppend,
+    Part,
+    Place,
+    StoredAppend,
+    chunk_heads,
+    with_content,
+)
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -79,6 +88,7 @@ from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, p
 from allsource.storage.model.labels import Condition, Labels
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
+from allsource.storage.model.part_labels import check_labels, label_bytes, may_have_had, repeats_labels
 from allsource.storage.model.partition import (
     DELETIONS,
     DOT_SEGMENTS,
@@ -160,8 +170,8 @@ class AppendRequest(NamedTuple):
     cancelled_timers: Annotated[tuple[CancelTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
 
     def data_bytes(self) -> int:
-        """The size of its events on the wire, in bytes."""
-        size = 0
+        """The size of its events and labels on the wire, in bytes."""
+        size = label_bytes(self.labels) if self.labels else 0
         for part in self.parts:
             for chunk in part.chunks:
                 size += len(chunk.data)
@@ -390,14 +400,15 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
                 policies_set_by(request)
             else:
                 check_own_stream(stream, expected)
+    if request.labels:
+        check_labels([part.stream for part in request.parts], request.labels)
+        size += label_bytes(request.labels)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
     if request.marks:
         check_marks(request.marks)
     if _unchecked_tag(request) != ANY:
         check_expected_tag(request)
-    if request.labels:
-        raise InvalidRequest("this version cannot store labels")
     if request.condition is not None or request.checks:
         raise InvalidRequest("this version cannot check conditions")
     if request.timers or request.cancelled_timers:
@@ -528,6 +539,8 @@ def decide(
         decided.append(Part(stream, version + 1, count, first_id, first_number, types, chunk_heads(chunks)))
         for _, _, _, packed in chunks:
             data.append(packed)
+    if request.labels:
+        decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
 
 
@@ -649,9 +662,10 @@ def result_of_retry(
     """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
     may lack its first events or all of them.
 
-    A retry gets the original result. It must have exactly the same events; the order of its streams and its
-    marks do not matter. Deleted and erased events are compared by what is left of them: no digest of their
-    data is kept, because the data could be guessed from it. Raises `Corrupt` if the stored data is corrupt.
+    A retry gets the original result. It must have exactly the same events and labels; the order of its
+    streams, labels and marks does not matter. Deleted and erased events are compared by what is left of
+    them: no digest of their data is kept, because the data could be guessed from it. Raises `Corrupt` if
+    the stored data is corrupt.
     """
     if not request.parts:
         return result_of(
@@ -662,19 +676,28 @@ def result_of_retry(
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
     kept = sum([chunk.count for chunks in content for chunk in chunks])
     is_intact = kept == sum([part.count for part in stored.parts])
-    if before.keys() == wanted.keys() and (
-        (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
-        or _matches_what_is_left(wanted, stored.parts, content)
+    labels = request.labels or ((),) * len(parts)
+    counts = [sum([chunk.count for chunk in part.chunks]) for part in parts]
+    labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
+    if (
+        before.keys() == wanted.keys()
+        and repeats_labels(labelled, stored.parts, content)
+        and (
+            (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
+            or _matches_what_is_left(wanted, stored.parts, content)
+        )
     ):
         return result_of(stored, duplicate=True)
     conflict = EventIdConflict(
         f"the event ids of this append are already stored in partition {stored.partition}, position "
         f"{stored.first_position}, with other content. A retry must repeat the same events "
-        "and no others; a new append needs new event ids",
+        "with the same labels, and no others; a new append needs new event ids",
         partition=stored.partition,
         first_position=stored.first_position,
     )
-    if not parts[0].stream.startswith(DELETIONS) and (repeated := _repeated(parts, stored, content)):
+    if not parts[0].stream.startswith(DELETIONS) and (
+        repeated := _repeated(parts, labels, stored, content)
+    ):
         conflict.details.update(stored=repeated, index=stored.index)
         if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
             ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
@@ -713,7 +736,10 @@ def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent) -> bool:
 
 
 def _repeated(
-    parts: Sequence[AppendPart], stored: StoredAppend, content: Sequence[Sequence[Chunk]]
+    parts: Sequence[AppendPart],
+    labels: Sequence[Sequence[str]],
+    stored: StoredAppend,
+    content: Sequence[Sequence[Chunk]],
 ) -> list[list[int]]:
     """`[part number, version, position, tag number]` for each single-event part that the stored append also
     contains. A client uses these to resend only the other parts."""
@@ -736,7 +762,8 @@ def _repeated(
             if remnant[0] not in wanted:
                 continue
             number, event = wanted[remnant[0]]
-            if parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant):
+            is_same = parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant)
+            if is_same and may_have_had(head, kept, labels[number]):
                 tag_number = head.first_tag_number + at if head.first_tag_number else 0
                 repeated.append([number, head.first_version + at, position + at, tag_number])
         position += head.count

@@ -4,7 +4,7 @@
 (`tables`) updates a stream only if it still has that version, so a manual change that bypasses the lock
 raises `LostRace`.
 
-The common append (one stream, no tag, no marks) saves a round trip. One statement takes the lock and
+The common append (one stream; no tag, marks or labels) saves a round trip. One statement takes the lock and
 writes, and the decision is made afterwards from its result. A rejection rolls the write back.
 In a schema with deletions, a trigger refuses that statement if the stream or the event id is deleted. The
 next attempt then decides first.
@@ -33,7 +33,7 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.deletions import Deletion, DeletionState, applied
-from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler
+from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
@@ -41,12 +41,19 @@ from allsource.storage.model.partition import DELETIONS, tag_of
 from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting
 from allsource.storage.postgres.failures import driver
+from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
 _APPENDED = f"""
-    SELECT {EVENT_COLUMNS}, ({deleting.HAS_TYPES}) FROM events
+    SELECT {EVENT_COLUMNS}, {HAS_LABEL_TABLES}, ({deleting.HAS_TYPES}) FROM events
     WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
+    ORDER BY position
+"""
+_LABELS = """
+    SELECT position, labels FROM events
+    WHERE partition_id = $1 AND append_position = $2 AND position BETWEEN $2 AND $2 + $3
+      AND labels IS NOT NULL
     ORDER BY position
 """
 _DELETED = """
@@ -113,7 +120,7 @@ class Appending:
         try:
             usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
             usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
-            usual = usual and self.request.timestamp_us is None
+            usual = usual and self.request.timestamp_us is None and not self.request.labels
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)
@@ -224,31 +231,34 @@ class Appending:
         count = sum(part.count for part in self.checked)
         arguments = (self.partition, position, max(count, STREAMS_MAX))
         rows = await connection.fetch(_APPENDED, *arguments) if count else []
-        events, deleted = events_of(row[:-1] for row in rows), []
+        events, deleted = events_of(row[:-2] for row in rows), []
+        labelled = await connection.fetch(_LABELS, *arguments) if rows and rows[0][-2] else []
         has_types = rows[0][-1] if rows else await connection.fetchval(deleting.HAS_TYPES)
         if count and has_types is not None:
             statement = _DELETED.format(types="event_types" if has_types else "NULL")
             deleted = await connection.fetch(statement, *arguments)
-        parts, content = _parts(position, events, deleted)
+        parts, content = _parts(position, events, deleted, {at: tuple(labels) for at, labels in labelled})
         return StoredAppend(self.partition, 0, position, tuple(parts)), content
 
 
 def _parts(
-    position: int, events: Sequence[Event], deleted: Sequence[Any]
+    position: int, events: Sequence[Event], deleted: Sequence[Any], labels: Mapping[int, tuple[str, ...]]
 ) -> tuple[list[Part], list[tuple[Chunk, ...]]]:
     """The parts of the append at a position, and their chunks. A part may have lost its first events or
-    all of them, and a filler stands for what is forgotten."""
+    all of them, and a filler stands for what is forgotten. `labels` has the events' by position."""
     rebuilt: list[tuple[int, Part, tuple[Chunk, ...]]] = []
     kept = {event.position: event for event in events}
     for at, stream, version, count, first_id, number, types in deleted:
         part = Part(stream, version, count, first_id, number, tuple(dict.fromkeys(types or ())), ())
         rest = [kept.pop(other) for other in range(at, at + count) if other in kept]
+        part = with_content(part, (), max([labels.get(event.position, ()) for event in rest], default=()))
         is_complete = bool(rest) and rest[-1].version == part.last_version  # `events` may be cut off
         rebuilt.append((at, part, pack_events(rest, compress=False) if is_complete else ()))
-    for _, group in groupby(kept.values(), lambda event: (event.stream, event.position - event.version)):
+    runs = groupby(kept.values(), lambda e: (e.stream, e.position - e.version, labels.get(e.position, ())))
+    for (_, _, own), group in runs:
         run = list(group)
         part = Part(run[0].stream, run[0].version, len(run), run[0].id, run[0].tag_number, (), ())
-        rebuilt.append((run[0].position, part, pack_events(run, compress=False)))
+        rebuilt.append((run[0].position, with_content(part, (), own), pack_events(run, compress=False)))
     parts: list[Part] = []
     content: list[tuple[Chunk, ...]] = []
     for at, part, chunks in sorted(rebuilt, key=lambda other: other[0]):

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from math import inf
 from pathlib import Path
 from time import time_ns
@@ -60,9 +61,11 @@ from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import (
+    HAS_LABEL_TABLES,
     REPOSITORY,
     SchemaOwner,
     allow_deletions,
+    allow_labels,
     prepare,
     repository_lineage,
 )
@@ -143,6 +146,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
         self._founding: Lineage = ()
+        self._has_label_tables = False
+        """Whether the schema is known to have them. Another process may add them at any time."""
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
@@ -152,6 +157,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             nonlocal is_needed
             await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
             is_needed = await connection.fetchval(IS_NEEDED)
+            self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._founding = await repository_lineage(connection)
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
 
@@ -179,6 +185,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
         appending = Appending(
             partition, request, checked, self._clock_us, self._scavenger.window_start_us()
         )
+        if request.labels and not self._has_label_tables:
+            await self._transact(partial(allow_labels, target=self.target))
+            self._has_label_tables = True
         if not (request.parts and request.parts[0].stream.startswith(DELETIONS)):
             return await self._transact(appending.run)
 

@@ -42,12 +42,14 @@ async def append_each_once(request: AppendRequest, send: Send, *, compress: bool
     condition or marks: then it must stay atomic, and is sent as it is.
     """
     parts = _one_event_each(request.parts, compress=compress)
+    labels = _labels_of_each(request)
     if len(parts) > STREAMS_MAX and _is_conditional(request):
         return await send(request)
     results: list[AppendResult] = []
     try:
         for at in range(0, len(parts), STREAMS_MAX):
-            await _append_missing(request._replace(parts=parts[at : at + STREAMS_MAX]), send, results)
+            some = slice(at, at + STREAMS_MAX)
+            await _append_missing(request._replace(parts=parts[some], labels=labels[some]), send, results)
     except Rejected as error:
         if all(result.duplicate for result in results):
             raise
@@ -68,6 +70,15 @@ def _one_event_each(parts: Sequence[AppendPart], *, compress: bool) -> tuple[App
             for number, event in enumerate(unpack_chunks(part.chunks))
         ] or [part]  # the node rejects a part without events
     return tuple(split)
+
+
+def _labels_of_each(request: AppendRequest) -> tuple[tuple[str, ...], ...]:
+    """`request.labels` for the parts of `_one_event_each`."""
+    return tuple(
+        labels
+        for part, labels in zip(request.parts, request.labels, strict=bool(request.labels))
+        for _ in range(sum(chunk.count for chunk in part.chunks) or 1)
+    )
 
 
 def _is_conditional(request: AppendRequest) -> bool:
@@ -121,7 +132,8 @@ def _without(request: AppendRequest, stored: dict[int, AppendResult]) -> AppendR
         else:
             pending[part.stream] = _past(expected, result.streams[0].first_version)
             expected_tag = _past(expected_tag, result.tag_number)
-    return request._replace(parts=tuple(parts), expected_tag=expected_tag)
+    labels = tuple(own for number, own in enumerate(request.labels) if number not in stored)
+    return request._replace(parts=tuple(parts), labels=labels, expected_tag=expected_tag)
 
 
 def _past(expected: int, number: int) -> int:

@@ -26,9 +26,9 @@ from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, decode_entry, make_entry
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
-from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of
+from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
 from allsource.storage.model.scavenge import Scavenge, ScavengeProgress, progress_of
-from tests.storage.contract import PARTITIONS, P
+from tests.storage.contract import LABELS, PARTITIONS, P
 
 STREAMS = [name for name in [f"s{n}" for n in range(40)] if partition_of(name, PARTITIONS) == P][:3]
 TAG = next(tag for tag in map(str, range(99)) if partition_of(f"{{{tag}}}", PARTITIONS) == P)
@@ -57,13 +57,15 @@ class Writer:
     def log(self):
         return _WrittenLog(self.storage, P, lambda: self.window_start_us)
 
-    def request(self, stream, count=1, marks=()):
+    def request(self, stream, count=1, marks=(), labels=()):
         size = self.random.choice((8, 8, 900))
         events = [
             NewEvent("Tested", b'"%b"' % (self.random.randbytes(8).hex().encode() * (size // 8)))
             for _ in range(count)
         ]
-        return AppendRequest((append_part(stream, events, "any"),), marks=tuple(marks))
+        return AppendRequest(
+            (append_part(stream, events, "any"),), marks=tuple(marks), labels=(labels,) if labels else ()
+        )
 
     def decide(self, request):
         assert partition_of_append(request, PARTITIONS) == P
@@ -133,7 +135,10 @@ class Writer:
         roll = random.random()
         if roll < 0.55 or not version:
             streams = random.sample(STREAMS[:4], random.randint(1, 3)) if roll < 0.2 else [stream]
-            self.write(*[self.request(one, random.choice((1, 1, 4))) for one in streams])
+            labels = [LABELS[: self.last % 3], ()] * 2
+            self.write(
+                *[self.request(one, random.choice((1, 1, 4)), labels=labels.pop(0)) for one in streams]
+            )
         elif roll < 0.65:
             self.write(AppendRequest((), marks=(Mark(random.choice("mn"), self.last, 0),), partition=P))
         elif roll < 0.8:
@@ -280,6 +285,37 @@ class ScavengeContract:
         writer.scavenge(ALWAYS)
         assert list(writer.stored()) == [(stream, 10**12 + 1)]
         assert list(storage.verify(P)) == []
+
+    @pytest.mark.parametrize("stream", [A, STREAMS[-1]])
+    def test_a_part_keeps_its_labels_until_all_its_events_are_deleted_or_erased(self, storage, stream):
+        writer, tag = Writer(storage), tag_of(stream)
+        writer.write(writer.request(stream, 3, labels=("gone", "shared")), writer.request(B))
+        writer.write(writer.request(stream, labels=("shared",)))
+        storage.sync()
+
+        def indexes_after(command):
+            writer.remove(command)
+            writer.scavenge(NEVER)
+            check_lookups(storage)
+            return [
+                [
+                    piece.index
+                    for piece in storage.label_slices(P, label, tag, 1, forward=True, slices_max=9)
+                ]
+                for label in ("gone", "shared")
+            ]
+
+        assert indexes_after(deletions.erasure(stream, [3])) == [[1], [1, 2]]
+        assert indexes_after(deletions.truncation(stream, 2)) == [[1], [1, 2]]
+        assert writer.entries()[0].has_labels
+        assert writer.entries()[0].needs_deletions
+        assert indexes_after(deletions.erasure(stream, [2])) == [[], [2]]
+        assert not writer.entries()[0].has_labels
+        storage.sync()
+        assert indexes_after(deletions.deletion(stream)) == [[], []]
+        assert not [
+            entry for entry in writer.entries() if b"gone" in entry.record or b"shared" in entry.record
+        ]
 
     def test_only_deletion_needs_the_new_format(self, storage):
         writer = Writer(storage)

@@ -20,10 +20,11 @@ from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
 from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import result_of, result_of_retry
-from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
+from allsource.storage.model.entry import Entry, LabelledPart, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import ORIGIN, current_history, history_at, stamped
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.reading.entries import RecentEntries
 
 GROUP_BYTES_MAX = 256 << 10
@@ -168,6 +169,8 @@ def size_in_record(new: NewAppend) -> int:
         size += len(part.stream)
         for type_ in part.types:
             size += len(type_)
+        if type(part) is LabelledPart:
+            size += label_bytes([part.labels]) + 2 * len(part.labels)
     for mark in marks:
         size += len(mark.name)
     return size

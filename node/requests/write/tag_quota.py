@@ -12,6 +12,7 @@ from hashlib import blake2b
 from allsource.storage.model.append import DecisionLog
 from allsource.storage.model.entry import Append, Mark, NewAppend
 from allsource.storage.model.errors import AccessDenied
+from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX, tag_of
 
 LIMIT = "tag_bytes"
@@ -32,7 +33,8 @@ def charge_quota(new: NewAppend, user: str, bytes_max: int, marks: DecisionLog) 
     for part in new.append.parts:
         if part.first_tag_number:
             tag = tag_of(part.stream)
-            added[tag] = added.get(tag, 0) + sum([chunk.stored_size for chunk in part.chunks])
+            size = sum([chunk.stored_size for chunk in part.chunks]) + label_bytes([part.labels])
+            added[tag] = added.get(tag, 0) + size
     moved = []
     for tag, size in added.items():
         name = mark_of(user, tag)

@@ -220,6 +220,7 @@ def test_a_lag_is_estimated_from_the_end_of_the_partition() -> None:
 @pytest.mark.parametrize(
     ("log_format", "request_"),
     [
+        (3, AppendRequest((), labels=(("a",),))),
         (2, TRUNCATION),
         (2, policy_request((), bytes(16), 0)),
         (2, AppendRequest(PARTS, timestamp_us=1)),

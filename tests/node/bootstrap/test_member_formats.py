@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import pytest
 import structlog
 
-from allsource.client import NewEvent
+from allsource.client import NewEvent, UpgradeRequired
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import FormatReport, read_reports
+from allsource.cluster.protocol.requests import ClusterView
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.storage.model.identity import Identity
@@ -30,7 +31,12 @@ class Node:
         meta: dict[str, bytes] = {}
         identity = Identity("cluster", "n1", "r1", 1)
         self.store = SimpleNamespace(
-            identity=identity, has_deletions=False, get_meta=meta.get, put_meta=meta.update
+            identity=identity,
+            has_deletions=False,
+            has_labels=False,
+            log_format_max=4,
+            get_meta=meta.get,
+            put_meta=meta.update,
         )
         self.restart()
 
@@ -89,6 +95,39 @@ def test_the_first_deletion_excludes_an_old_peer() -> None:
     assert node.blocked_by() == []
 
 
+def test_labels_wait_for_every_member_and_then_exclude_release_0_3() -> None:
+    node, disconnected = Node(), []
+    node.meet(2, 1, r2=FormatReport(1, 4))
+    node.meet(3, 1, r3=FormatReport(1, 3))
+    assert node.blocked_by() == []
+    assert node.formats.format_4_refusal("labels").details["nodes"] == ["n3"]
+    node.meet(3, 2, r3=FormatReport(2, 4))
+    assert node.formats.format_4_refusal("labels") is None
+    node.meet(3, 3, r3=FormatReport(3, 3))  # downgraded just after the leader allowed a label
+    for has_deletions, has_labels in ((True, False), (True, True), (True, True)):
+        node.store.has_deletions, node.store.has_labels = has_deletions, has_labels
+        node.formats.poll(lambda peer, error: disconnected.append(peer))
+    assert disconnected == ["n3"]
+    with pytest.raises(ProtocolError):
+        node.meet(3, 4, r3=FormatReport(4, 3))
+
+
+@pytest.mark.parametrize(
+    ("status", "oldest"), [({}, 2), ({"has_deletions": True}, 3), ({"has_labels": True}, 4)]
+)
+async def test_a_newcomer_must_read_what_any_member_has_stored(
+    status: dict[str, bool], oldest: int
+) -> None:
+    def request(peer: str, request: object, timeout_ms: int, reply) -> None:
+        reply(ClusterView(status if peer == "n3" else {}))
+
+    formats, peers = Node().formats, SimpleNamespace(request=request)
+    for log_format in range(2, oldest):
+        with pytest.raises(UpgradeRequired):
+            await formats.check_newcomer("n5", log_format, peers)
+    await formats.check_newcomer("n5", oldest, peers)
+
+
 def test_malformed_reports_are_ignored() -> None:
     assert read_reports([1]) == {}
     assert read_reports({"a": [1, 3, "later"], "b": [1], "c": "13", 4: [1, 3]}) == {"a": FormatReport(1, 3)}
@@ -99,7 +138,7 @@ async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp
     reports = MemberFormats.reports
 
     def none_from_n3(formats: MemberFormats):
-        return {} if formats.format_of("n3") == 3 else reports(formats)
+        return {} if formats.format_of("n3") == 4 else reports(formats)
 
     monkeypatch.setattr(MemberFormats, "reports", none_from_n3)
     monkeypatch.setattr(MemberFormats, "deletion_refusal", lambda formats: None)

@@ -1,0 +1,59 @@
+"""What an append's labels add to its validation, to its size, and to the comparison with a retry."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from allsource.storage.model.chunks import Chunk, PackedEvent, unpack_chunks
+from allsource.storage.model.entry import Part
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import JSON
+from allsource.storage.model.labels import labels_of
+from allsource.storage.model.partition import is_system_stream
+
+
+def check_labels(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> None:
+    """Raise `InvalidRequest` or `TooLarge` unless these are valid labels for the parts with these
+    streams."""
+    if len(labels) != len(streams):
+        raise InvalidRequest(
+            f"an append needs one list of labels for each of its {len(streams)} parts, not {len(labels)}"
+        )
+    for stream, own in zip(streams, labels, strict=True):
+        if len(labels_of("labels", own)) != len(own):
+            raise InvalidRequest(f"the events of stream {stream!r} can have each label only once")
+        if own and is_system_stream(stream):
+            raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot have labels")
+
+
+def label_bytes(labels: Iterable[Iterable[str]]) -> int:
+    """The size of the labels of these parts in UTF-8. They need not be valid."""
+    return sum([len("".join(own).encode(errors="replace")) for own in labels])
+
+
+def may_have_had(stored: Part, kept: Iterable[PackedEvent], labels: Sequence[str]) -> bool:
+    """Whether a stored part has these labels in any order, or may have lost them to scavenging. `kept` are
+    the events that are left of it."""
+    if stored.labels or not labels:
+        return set(stored.labels) == set(labels)
+    return all(event[2:] == (b"", b"", JSON) for event in kept)
+
+
+def repeats_labels(
+    wanted: Sequence[tuple[str, int, Sequence[str]]],
+    stored: Sequence[Part],
+    content: Sequence[Sequence[Chunk]],
+) -> bool:
+    """Whether a retry gives each event its stored labels. `wanted` has the stream, the event count and the
+    labels of each of its parts, which may divide a stream's events differently."""
+    by_event: dict[str, list[Sequence[str]]] = {}
+    for stream, count, labels in wanted:
+        by_event.setdefault(stream, []).extend([labels] * count)
+    for part, chunks in zip(stored, content, strict=True):
+        left = by_event.get(part.stream, [])
+        others = set(left[: part.count]) - {part.labels}
+        kept = unpack_chunks(chunks) if others else []
+        if not all(may_have_had(part, kept, labels) for labels in others):
+            return False
+        del left[: part.count]
+    return True
