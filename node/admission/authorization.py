@@ -1,8 +1,9 @@
 """Decides whether a user may make a request, for both APIs.
 
 A grant of the required role must cover everything that the request touches. An append touches its streams,
-their tags and its marks. A read touches its stream, its tag, or all streams with its prefix. A deletion
-touches the stream that it names. Nothing is looked up, so a denial does not reveal what exists.
+their tags and its marks, and reads the streams of its checks and the tag of its condition. A read
+touches its stream, its tag, or all streams with its prefix. A deletion touches the stream that it names.
+Nothing is looked up, so a denial does not reveal what exists.
 
 System streams begin with `$`. Those of a consumer group are open to its consumers. The role `ops` may read
 all of them and see each group's progress.
@@ -93,7 +94,21 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
     for mark in request.marks:
         if not rights.consume.covers(owner := owner_of_mark(mark.name)):
             return MissingGrant("consume", "mark or group", owner)
+    if (request.checks or request.condition is not None) and (lack := _expectations(rights, request)):
+        return lack
     return _own_time(rights, request)
+
+
+def _expectations(rights: Rights, request: AppendRequest) -> MissingGrant | None:
+    """The outcome of a check or a condition reveals what a read would."""
+    for check in request.checks:
+        if (lack := _read_stream(rights, ReadStream(check.stream, limit=1))) is not None:
+            return lack
+    if request.condition is not None:
+        for part in request.parts:
+            if (tag := tag_of(part.stream)) and not rights.read_tags.covers(tag):
+                return MissingGrant("read", "tag", tag)
+    return None
 
 
 def _own_time(rights: Rights, request: AppendRequest) -> MissingGrant | None:

@@ -11,6 +11,7 @@ from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot
 from allsource.storage.model.errors import (
     AllsourceError,
+    ConditionFailed,
     MarkRefused,
     OutcomeUnknown,
     WrongExpectedTag,
@@ -56,7 +57,7 @@ class Instruments:
         if isinstance(error, OutcomeUnknown):
             metrics.count(names.UNKNOWN_OUTCOMES)
             return
-        if isinstance(error, WrongExpectedVersion | WrongExpectedTag | MarkRefused):
+        if isinstance(error, WrongExpectedVersion | WrongExpectedTag | ConditionFailed | MarkRefused):
             metrics.count(names.CONFLICTS)
         metrics.count(names.REJECTIONS, label=error.code)
 

@@ -71,6 +71,7 @@ _REASONS = tuple(
         errors.TooLarge,
         errors.WrongExpectedVersion,
         errors.WrongExpectedTag,
+        errors.ConditionFailed,
         errors.MarkRefused,
         errors.EventIdConflict,
         errors.NotFound,

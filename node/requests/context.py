@@ -146,6 +146,7 @@ class RequestContext:
     - `source`: the connection, or None for a caller with one request at a time (HTTP).
     - `user`: the user on whose behalf the request is forwarded, or empty.
     - `checked`: the result of validating an append's events ahead of time, if that was done.
+    - `checked_to`: the tag number up to which no committed event matches an append's condition, or 0.
     - `in_doubt`: an earlier attempt may have put the append into a log. `out`: the current attempt may
       have. Both matter only for appends.
     """
@@ -153,6 +154,7 @@ class RequestContext:
     __slots__ = (
         "bucket",
         "checked",
+        "checked_to",
         "deadline_us",
         "deadlines",
         "follows",
@@ -206,6 +208,7 @@ class RequestContext:
         self.user = user
         self.stage = Stage.OWNER
         self.checked: list[CheckedEvents] | None = None
+        self.checked_to = 0
         self.bucket: dict[RequestContext, None] | None = None
         self.deadlines: Deadlines | None = None
         self.size = REQUEST_OVERHEAD_BYTES
@@ -218,6 +221,11 @@ class RequestContext:
             self.size += request.data_bytes()
             if request.marks:
                 self.size += MARK_BYTES * len(request.marks)
+            if request.checks:
+                self.size += MARK_BYTES * len(request.checks)
+            if request.condition is not None:
+                for labels, types in request.condition.query:
+                    self.size += sum([len(name) + TYPE_BYTES for name in labels + types])
             if request.labels:
                 self.size += TYPE_BYTES * sum([len(labels) for labels in request.labels])
         else:

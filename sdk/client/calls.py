@@ -45,6 +45,7 @@ from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
+    ConditionFailed,
     MarkRefused,
     NoMajority,
     NoOwner,
@@ -167,7 +168,7 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             return RetryAction.LATER
         case AccessDenied() | UpgradeRequired() if call.may_have_happened:
             return RetryAction.LATER  # a grant was revoked or an older node leads: that proves nothing
-        case WrongExpectedVersion() | WrongExpectedTag() | MarkRefused():
+        case WrongExpectedVersion() | WrongExpectedTag() | ConditionFailed() | MarkRefused():
             return (
                 RetryAction.SETTLE
                 if not call.may_have_happened or settles(error, call.request)

@@ -48,6 +48,7 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import (
     DeletionState,
     head_of,
@@ -65,6 +66,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.forced import found_history
 from allsource.storage.model.history import Lineage, history_id
+from allsource.storage.model.labels import Match
 from allsource.storage.model.log import (
     HardState,
     MarkAt,
@@ -93,6 +95,7 @@ from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.committed import was_deleted_by
+from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
 
@@ -180,8 +183,14 @@ class LogRepository(EventStreamRepository):
     ) -> AppendResult:
         storage = self._storage
         self._end(partition)
+        log = _WrittenLog(storage, partition, self._scavenger.window_start_us)
+        decision = decide(request, checked, log)
+        while isinstance(decision, Unfinished):
+            await asyncio.sleep(0)
+            self._still(storage)
+            decision = decide(request, checked, log, checked_to=decision.checked_to)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
-        match decide(request, checked, _WrittenLog(storage, partition, self._scavenger.window_start_us)):
+        match decision:
             case DuplicateIds((index, ordinal)):
                 entry = storage.entries_at(partition, [index])[0]
                 await self._wait_until_durable(partition, index)
@@ -452,6 +461,9 @@ class _WrittenLog:
 
     def deletion(self, stream: str) -> DeletionState:
         return state_at(self._storage, self._partition, stream)[0]
+
+    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
+        return ConditionSearch(tag, query, after, self.deletion).in_storage(self._storage, self._partition)
 
 
 def _open(opener: Callable[[], Storage], opening: Future[Storage]) -> None:

@@ -10,7 +10,8 @@ The order of the checks is part of the contract (RULES.md rule 27):
    append have been deleted for the deduplication window, its ids count as unused. An append of marks alone
    has no event ids: it is a retry if every mark already has exactly the requested value.
 3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
-   number, then each stream at its expected version. The first failure rejects the whole append.
+   number, then the checks and the condition must hold (`conditions`), then each stream must be at its
+   expected version. The first failure rejects the whole append.
 4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
    appears more than once, its parts apply in sequence.
 
@@ -52,6 +53,7 @@ from allsource.storage.model.chunks import (
     same_content,
     unpack_chunks,
 )
+from allsource.storage.model.conditions import Matched, Unfinished, check_condition
 from allsource.storage.model.deletions import (
     TYPES,
     Deletion,
@@ -73,6 +75,7 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.errors import (
     AllsourceError,
+    ConditionFailed,
     EventIdConflict,
     InvalidRequest,
     MarkRefused,
@@ -85,7 +88,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import JSON, SAME_ID, Events, too_many_events
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
-from allsource.storage.model.labels import Condition, Labels
+from allsource.storage.model.labels import Condition, Labels, Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
 from allsource.storage.model.part_labels import check_labels, label_bytes, may_have_had, repeats_labels
@@ -219,6 +222,10 @@ class DecisionLog(Protocol):
         """The mark, None if it was never set."""
         ...
 
+    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
+        """The tag's first event above the number `after` that matches the query, or None."""
+        ...
+
 
 # -- 1. is it well formed?
 
@@ -262,7 +269,8 @@ def deletion_in(request: AppendRequest) -> Deletion | None:
     if not any(part.stream.startswith(DELETIONS) for part in request.parts):
         return None
     part, marks = request.parts[0], request.marks
-    if len(request.parts) > 1 or marks or part.expected != ANY or request.expected_tag != ANY:
+    expects = request.expected_tag != ANY or request.condition is not None or request.checks
+    if len(request.parts) > 1 or marks or part.expected != ANY or expects:
         raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
     return command_in(part.chunks)
 
@@ -282,6 +290,8 @@ def policies_set_by(request: AppendRequest) -> Policies:
 
 def partition_of_append(request: AppendRequest, partition_count: int) -> int:
     """The one partition of an append's streams; raises `InvalidRequest` if there are several, or none."""
+    if request.checks:
+        return _partition_with_checks(request, partition_count)
     parts = request.parts
     if not parts:
         return _partition_of_marks(request, partition_count)
@@ -303,6 +313,30 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
             f"stream {stream!r} is in partition {partition}, not {request.partition}",
             reason="cross_partition",
         )
+    return partition
+
+
+def _partition_with_checks(request: AppendRequest, partition_count: int) -> int:
+    if len(request.checks) > STREAMS_MAX:
+        raise TooLarge(
+            f"an append can check at most {STREAMS_MAX} streams",
+            limit=STREAMS_MAX,
+            actual=len(request.checks),
+        )
+    deletion_in(request)
+    for stream, _ in request.checks:
+        check_stream_id(stream)
+    unchecked = request._replace(checks=())
+    if not request.parts and request.partition == -1:
+        unchecked = unchecked._replace(partition=partition_of(request.checks[0].stream, partition_count))
+    partition = partition_of_append(unchecked, partition_count)
+    for stream, _ in request.checks:
+        if (other := partition_of(stream, partition_count)) != partition:
+            raise InvalidRequest(
+                f"an append is atomic within one partition: it writes to partition {partition}, and checks"
+                f" stream {stream!r} in {other}; give the streams a common {{tag}}",
+                reason="cross_partition",
+            )
     return partition
 
 
@@ -409,8 +443,8 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
         check_marks(request.marks)
     if _unchecked_tag(request) != ANY:
         check_expected_tag(request)
-    if request.condition is not None or request.checks:
-        raise InvalidRequest("this version cannot check conditions")
+    if request.condition is not None:
+        check_condition(request.condition, [part.stream for part in request.parts])
     if request.timers or request.cancelled_timers:
         raise InvalidRequest("this version has no timers")
 
@@ -488,10 +522,15 @@ class ExpectationFailed:
 
 
 def decide(
-    request: AppendRequest, checked: Sequence[CheckedEvents], log: DecisionLog, may_skip: bool = False
-) -> NewAppend | DuplicateIds | ExpectationFailed:
+    request: AppendRequest,
+    checked: Sequence[CheckedEvents],
+    log: DecisionLog,
+    may_skip: bool = False,
+    checked_to: int = 0,
+) -> NewAppend | DuplicateIds | ExpectationFailed | Unfinished:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
-    `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion."""
+    `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion. `checked_to` is
+    that of an earlier decision which was `Unfinished`."""
     known: Place | None = None
     expired: Place | None = None
     for _, first_id, _ in checked:
@@ -510,6 +549,10 @@ def decide(
         number, index = log.tag(tag)
         if number != request.expected_tag:
             return ExpectationFailed(WrongExpectedTag(tag, request.expected_tag, number), index)
+    if request.checks and (failed := _decide_checks(request.checks, log)) is not None:
+        return failed
+    if request.condition is not None and (unmet := _decide_condition(request, log, checked_to)) is not None:
+        return unmet
     decided: list[Part] = []
     data: list[bytes] = []
     numbers: dict[str, int] = {}
@@ -542,6 +585,34 @@ def decide(
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
+
+
+def _decide_checks(checks: Sequence[StreamCheck], log: DecisionLog) -> ExpectationFailed | None:
+    """A check fails as an append with its expected version would."""
+    for stream, expected in checks:
+        version, index = log.head(stream)
+        if version < 0 and log.deletion(stream).forever:
+            return ExpectationFailed(StreamDeleted(stream), index)
+        actual = max(version, 0)
+        if not is_met(expected, actual):
+            return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), actual), index)
+    return None
+
+
+def _decide_condition(
+    request: AppendRequest, log: DecisionLog, checked_to: int
+) -> ExpectationFailed | Unfinished | None:
+    """None if the condition holds."""
+    condition, tag = request.condition, tag_of(request.parts[0].stream)
+    assert condition is not None
+    after = condition.after
+    last, index = log.tag(tag)
+    if after > last:  # the writer has read events that this log does not have
+        return ExpectationFailed(ConditionFailed(tag, after, last_number=last), index)
+    found = None if after == last else log.first_match(tag, condition.query, max(after, checked_to))
+    if isinstance(found, Matched):
+        return ExpectationFailed(ConditionFailed(tag, after, found.number), found.index)
+    return found
 
 
 def _decide_deletion(
@@ -782,15 +853,20 @@ def settles(error: AllsourceError, request: object) -> bool:
     """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
 
     A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
-    or tag number that has been passed, moves a mark backward, or uses ids that belong to other content. An
-    attempt that did succeed is recognized by its event ids before any other check. The exception is an
-    append of marks only: it has no ids, and its mark may have advanced since.
+    or tag number that has been passed, has a condition that an event matches, moves a mark backward, or
+    uses ids that belong to other content. An attempt that did succeed is recognized by its event ids before
+    any other check. The exception is an append without events: it has no ids, and its marks and the streams
+    that it checks may have advanced since.
     """
+    if isinstance(request, AppendRequest) and not request.parts:
+        return False
+    if isinstance(error, ConditionFailed):
+        return "number" in error.details  # otherwise the tag can still reach the condition's `after`
     if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
         expected, actual = error.details.get("expected"), error.details.get("actual")
         if expected == "no_stream":
             expected = 0
         return isinstance(expected, int) and isinstance(actual, int) and expected < actual
     if isinstance(error, MarkRefused):
-        return isinstance(request, AppendRequest) and bool(request.parts)
+        return isinstance(request, AppendRequest)
     return isinstance(error, EventIdConflict)

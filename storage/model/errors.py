@@ -163,17 +163,24 @@ class WrongExpectedTag(Rejected):
 
 
 class ConditionFailed(Rejected):
-    """An event matches the append's `fail_if`. `details["number"]` is its tag number."""
+    """An event matches the append's `fail_if`. `details["number"]` is its tag number.
+
+    If the condition's `after` is beyond the tag's newest event, `details` has `last_number` instead.
+    """
 
     code = "condition_failed"
 
-    def __init__(self, tag: str, after: int, number: int) -> None:
+    def __init__(self, tag: str, after: int, number: int = 0, *, last_number: int = 0) -> None:
+        if number:
+            cause = f"event {number} matches the condition, which allows none after {after}"
+        else:
+            cause = (
+                f"the condition begins after event {after}, but the tag ends at {last_number}. The number"
+                " belongs to another tag, or a restore has lost events"
+            )
+        details = {"number": number} if number else {"last_number": last_number}
         super().__init__(
-            f"tag {tag!r}: event {number} matches the condition, which allows none after {after}; read the"
-            " tag and decide again",
-            tag=tag,
-            after=after,
-            number=number,
+            f"tag {tag!r}: {cause}; read the tag and decide again", tag=tag, after=after, **details
         )
 
 

@@ -4,7 +4,7 @@
 (`tables`) updates a stream only if it still has that version, so a manual change that bypasses the lock
 raises `LostRace`.
 
-The common append (one stream; no tag, marks or labels) saves a round trip. One statement takes the lock and
+The common append (one stream, and nothing else) saves a round trip. One statement takes the lock and
 writes, and the decision is made afterwards from its result. A rejection rolls the write back.
 In a schema with deletions, a trigger refuses that statement if the stream or the event id is deleted. The
 next attempt then decides first.
@@ -32,10 +32,12 @@ from allsource.storage.model.append import (
     result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
+from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import Deletion, DeletionState, applied
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
-from allsource.storage.model.errors import EventIdConflict
+from allsource.storage.model.errors import EventIdConflict, InvalidRequest
 from allsource.storage.model.events import Event
+from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETIONS, tag_of
 from allsource.storage.model.times import time_of_append
@@ -100,6 +102,9 @@ class _Log:
     def mark(self, name: str) -> MarkAt | None:
         return self.marks.get(name)
 
+    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | None:
+        raise InvalidRequest("this version cannot check conditions in PostgreSQL")
+
 
 @dataclass(slots=True)
 class Appending:
@@ -121,6 +126,7 @@ class Appending:
             usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
             usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
             usual = usual and self.request.timestamp_us is None and not self.request.labels
+            usual = usual and not self.request.checks
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)
@@ -154,7 +160,9 @@ class Appending:
     async def _decide_then_write(self, connection: Any) -> AppendResult:
         command = deletion_in(self.request)
         log, position, timestamp_us = await self._look(connection, command)
-        match decide(self.request, self.checked, log):
+        decision = decide(self.request, self.checked, log)
+        assert not isinstance(decision, Unfinished), "`_Log` has the result of the whole search"
+        match decision:
             case DuplicateIds(place):
                 stored, content = await self._stored(connection, place.index)
                 is_deleted = bool(content) and not any(content)
@@ -192,6 +200,7 @@ class Appending:
         streams = [part.stream for part in self.request.parts] + ([command.stream] if command else [])
         ids = [UUID(bytes=part.first_id) for part in self.checked]
         tags = list({tag for stream in streams if "{" in stream and (tag := tag_of(stream))})
+        streams += [check.stream for check in self.request.checks]
         names = [mark.name for mark in self.request.marks]
         position, timestamp_us, versions, known, numbers, *marks = await connection.fetchrow(
             _LOOK, self.partition, streams, ids, tags, names

@@ -167,7 +167,7 @@ class PageBuilder:
                 first, count = piece[0], piece[1]
                 if first > number:
                     break
-                located = _part_of(sequence, entry, piece)
+                located = part_of(sequence, entry, piece)
                 if self.matches_all or self._wanted.wants(located.part):
                     number += self.add(entry, located, number - first, count - 1)
                     if number < first + count:
@@ -200,7 +200,7 @@ class PageBuilder:
                 first = piece[0]
                 if first + piece[1] <= number:
                     break
-                located = _part_of(sequence, entry, piece)
+                located = part_of(sequence, entry, piece)
                 if self._wanted.wants(located.part):
                     number -= self.add_backward(entry, located, number - first)
                     if number >= first:
@@ -340,7 +340,7 @@ class PageBuilder:
         return True
 
 
-def _part_of(sequence: EventSequence, entry: Entry, piece: StreamSlice | TagSlice) -> LocatedPart:
+def part_of(sequence: EventSequence, entry: Entry, piece: StreamSlice | TagSlice) -> LocatedPart:
     """The part of the entry that the slice points to. Raises `Corrupt` if it does not match the slice."""
     parts = entry.located_parts()
     if piece.part < len(parts):

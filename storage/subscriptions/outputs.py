@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
-from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest
+from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected
 from allsource.storage.model.expected import ANY
@@ -83,7 +83,8 @@ def _labels_of_each(request: AppendRequest) -> tuple[tuple[str, ...], ...]:
 
 def _is_conditional(request: AppendRequest) -> bool:
     expects = any(part.expected != ANY for part in request.parts)
-    return expects or request.expected_tag != ANY or bool(request.marks)
+    others = request.expected_tag != ANY or request.condition is not None or bool(request.checks)
+    return expects or others or bool(request.marks)
 
 
 async def _append_missing(request: AppendRequest, send: Send, results: list[AppendResult]) -> None:
@@ -122,7 +123,7 @@ def _without(request: AppendRequest, stored: dict[int, AppendResult]) -> AppendR
     counted on past each stored event that met the expectation."""
     parts = []
     pending: dict[str, int] = {}
-    expected_tag = request.expected_tag
+    expected_tag, condition, checks = request.expected_tag, request.condition, request.checks
     for number, part in enumerate(request.parts):
         expected = pending.pop(part.stream, ANY)
         if part.expected != ANY:
@@ -132,8 +133,17 @@ def _without(request: AppendRequest, stored: dict[int, AppendResult]) -> AppendR
         else:
             pending[part.stream] = _past(expected, result.streams[0].first_version)
             expected_tag = _past(expected_tag, result.tag_number)
+            if condition is not None:
+                condition = condition._replace(after=_past(condition.after, result.tag_number))
+            checks = tuple([_check_past(check, result.streams[0]) for check in checks])
+    request = request._replace(condition=condition, checks=checks)
     labels = tuple(own for number, own in enumerate(request.labels) if number not in stored)
     return request._replace(parts=tuple(parts), labels=labels, expected_tag=expected_tag)
+
+
+def _check_past(check: StreamCheck, stored: AppendedStream) -> StreamCheck:
+    is_same = check.stream == stored.stream
+    return check._replace(expected=_past(check.expected, stored.first_version)) if is_same else check
 
 
 def _past(expected: int, number: int) -> int:

@@ -36,6 +36,7 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -45,6 +46,7 @@ from allsource.storage.model.errors import (
     NoMajority,
     Overloaded,
     QueueFull,
+    TooLarge,
     Unavailable,
 )
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
@@ -262,7 +264,7 @@ class Batcher:
             self._refuse_unchecked(context, error)
             return
         try:
-            decision = decide(request, checked, backlog.view, True)
+            decision = decide(request, checked, backlog.view, True, context.checked_to)
             if (
                 type(decision) is NewAppend
                 and context.user
@@ -292,6 +294,14 @@ class Batcher:
         elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):
                 self._responder.again(backlog, decision.place, context)
+            else:
+                self._retry(context)
+        elif isinstance(decision, Unfinished):
+            # A new leader could put other events at the numbers that were examined, unless they commit.
+            context.checked = checked
+            if self._is_proposed(backlog, backlog.index):
+                step = _ConditionStep(self, context, decision.checked_to)
+                self._driver.read(partition, step, replica.next_index(partition) - 1)
             else:
                 self._retry(context)
         else:
@@ -455,6 +465,16 @@ class Batcher:
         else:
             self._retry(context)
 
+    def step_confirmed(self, context: RequestContext, checked_to: int, *, ok: bool) -> None:
+        """Handle the result of the read barrier for a step of a condition's search, and queue the next."""
+        if not ok:
+            self._retry(context)
+        elif 2 * self._now_us() > context.started_us + context.deadline_us:
+            self._responder.refuse(context, _too_far_behind(checked_to))
+        elif context.reply is not None:
+            context.checked_to = checked_to
+            self.submit(context)
+
 
 def _discard(outcome: object) -> None:
     """The reply of a request that nobody waits for."""
@@ -474,6 +494,30 @@ def _too_late(context: RequestContext, wait_us: int) -> QueueFull:
         partition=context.partition,
         wait_ms=wait_us // 1000,
     )
+
+
+def _too_far_behind(checked_to: int) -> TooLarge:
+    return TooLarge(
+        f"the condition was checked only up to event {checked_to} in half of the append's timeout; nothing"
+        " was written. Pass the last_number of a read as its after, give each Match a label, or raise the"
+        " timeout",
+        checked_to=checked_to,
+    )
+
+
+class _ConditionStep:
+    """A step of a condition's search that is waiting for its read barrier (see `reads.Barrier`)."""
+
+    __slots__ = ("_batcher", "_checked_to", "_context")
+
+    def __init__(self, batcher: Batcher, context: RequestContext, checked_to: int) -> None:
+        self._batcher = batcher
+        self._context = context
+        self._checked_to = checked_to
+
+    def confirmed(self, index: int, *, ok: bool) -> None:
+        """Receive the barrier's result. `index` is not used."""
+        self._batcher.step_confirmed(self._context, self._checked_to, ok=ok)
 
 
 class _Rejection:

@@ -6,25 +6,30 @@ decided but not yet proposed, because a second append is ordered after the first
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from allsource.storage.interface import Storage
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
+from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import DeletionState, head_of, record_in, state_at
-from allsource.storage.model.entry import Entry, NewAppend, Place
+from allsource.storage.model.entry import Entry, NewAppend, Part, Place
+from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
 from allsource.storage.reading.committed import was_deleted_by
+from allsource.storage.reading.conditions import ConditionSearch
 
 HEADS_MAX = 4096
-"""Stream heads cached per partition, in each of two generations. The same limit applies to tags and
-marks."""
+"""Stream heads cached per partition, in each of two generations. The same limit applies to tags,
+labels and marks."""
 
 
 class LogView:
-    """The leader's `append.DecisionLog`: one partition's newest stream heads, tag numbers, marks and event
-    ids, including uncommitted ones.
+    """The leader's `append.DecisionLog`: one partition's newest stream heads, tag numbers, labels, marks
+    and event ids, including uncommitted ones.
 
     Invariant: the view equals a replay of the core's in-memory log, followed by the appends passed to
     `decided` that are about to be proposed. Storage holds the log up to the last write, and this class
@@ -37,7 +42,9 @@ class LogView:
         "_ids",
         "_indexes",
         "_is_ahead",
+        "_labels",
         "_marks",
+        "_tagged",
         "_tags",
         "_window_start_us",
         "partition",
@@ -51,6 +58,10 @@ class LogView:
         self._heads: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
         self._tags: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
         self._marks: Recent[str, MarkAt] = Recent(HEADS_MAX)
+        self._labels: Recent[tuple[str, str], int] = Recent(HEADS_MAX)
+        """By tag and label: the number of the newest event with both, or 0."""
+        self._tagged: list[tuple[Part, NewAppend, int]] = []
+        """The parts with a tag that storage does not have yet, each with its append and log index."""
         self._ids: dict[bytes, Place] = {}
         self._deletions: dict[str, DeletionState] = {}
         """The states that storage does not have yet."""
@@ -93,6 +104,37 @@ class LogView:
                 self._marks[name] = mark
         return mark
 
+    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
+        """See `append.DecisionLog.first_match`."""
+        possible = [item for item in query if self._may_match(tag, item, after)]
+        if query and not possible:  # the common case
+            return None
+        search = ConditionSearch(tag, possible, after, self.deletion)
+        if (stored := search.in_storage(self._indexes, self.partition)) is not None:
+            return stored
+        return self._first_unwritten(search, tag)
+
+    def _may_match(self, tag: str, item: Match, after: int) -> bool:
+        """Whether each label of the item was used above the number `after`."""
+        for label in item.labels:
+            newest = self._labels[tag, label]
+            if newest is None:
+                rows = self._indexes.label_slices(
+                    self.partition, label, tag, NUMBER_MAX, forward=False, slices_max=1
+                )
+                if not self._is_ahead:
+                    self._labels.age()
+                newest = self._labels[tag, label] = rows[0].first_number + rows[0].count - 1 if rows else 0
+            if newest <= after:
+                return False
+        return True
+
+    def _first_unwritten(self, search: ConditionSearch, tag: str) -> Matched | None:
+        for part, new, index in self._tagged:
+            if tag_of(part.stream) == tag and (number := search.in_part(part, partial(_chunks, new, part))):
+                return Matched(number, index)
+        return None
+
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         """Where the append is that has a part with this first event id, or None."""
         place = self._ids.get(first_event_id)
@@ -113,7 +155,11 @@ class LogView:
             heads[part.stream] = (part.last_version, index)
             ids[part.first_id] = place
             if part.first_tag_number:
-                self._tags[tag_of(part.stream)] = (part.first_tag_number + part.count - 1, index)
+                tag, last = tag_of(part.stream), part.first_tag_number + part.count - 1
+                self._tags[tag] = (last, index)
+                self._tagged.append((part, new, index))
+                for label in part.labels:
+                    self._labels[tag, label] = last
         for name, position, generation in new.append.marks:
             self._marks[name] = MarkAt(position, generation, index, place.ordinal)
             if name.startswith(DELETION_MARKS):
@@ -128,11 +174,7 @@ class LogView:
     def proposed(self, entry: Entry) -> None:
         """Record all the appends of an entry that storage may not have yet."""
         for ordinal, append in enumerate(entry.appends):
-            data = (
-                [chunk.data for chunks in entry.content(ordinal) for chunk in chunks]
-                if append.marks
-                else []
-            )
+            data = [chunk.data for chunks in entry.content(ordinal) for chunk in chunks]
             self.decided(NewAppend(append, tuple(data)), Place(entry.index, ordinal))
 
     def written(self) -> None:
@@ -143,6 +185,10 @@ class LogView:
         self._heads.age()
         if self._tags:
             self._tags.age()
+        if self._tagged:
+            self._tagged.clear()
+        if self._labels:
+            self._labels.age()
         if self._marks:
             self._marks.age()
 
@@ -150,7 +196,19 @@ class LogView:
         """Clear the view after a change of leadership: another leader may have truncated or appended."""
         self._heads.clear()
         self._tags.clear()
+        self._labels.clear()
+        self._tagged.clear()
         self._marks.clear()
         self._deletions.clear()
         self._ids.clear()
         self._is_ahead = False
+
+
+def _chunks(new: NewAppend, wanted: Part) -> Iterator[Chunk]:
+    """The chunks of one of an append's parts."""
+    data = iter(new.data)
+    for part in new.append.parts:
+        for head in part.chunks:
+            packed = next(data)
+            if part is wanted:
+                yield Chunk(head.count, head.raw_size, head.codec, packed)

@@ -1,0 +1,49 @@
+"""The condition and the checks of an append: expectations about events that it does not write.
+
+A *check* is an expected version of another stream. A *condition* fails if an event under the append's tag
+matches its query (`matching`) and has a number above `after`. `append.decide` applies both.
+
+The search for a matching event is done in steps of bounded work, so that a condition far behind the tag's
+end does not stop a node. A step that ends early is no conflict: it reports how far it got (`Unfinished`),
+and the caller decides the append again from there. That is equivalent to one long search, because an event
+that does not match never starts to. Only the last step, which reaches the tag's end, accepts the append.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import check_event_type
+from allsource.storage.model.labels import Condition
+from allsource.storage.model.partition import check_name, tag_of
+
+
+class Matched(NamedTuple):
+    """The first matching event has this tag number, and is in the entry at `index`."""
+
+    number: int
+    index: int  # type: ignore[assignment]  # a field, not tuple.index
+
+
+class Unfinished(NamedTuple):
+    """No event up to the tag number `checked_to` matches, and later ones were not examined. The caller may
+    rely on that once nothing that is in the log now can be lost."""
+
+    checked_to: int
+
+
+def check_condition(condition: Condition, streams: Sequence[str]) -> None:
+    """Raise `InvalidRequest` unless an untrusted condition is valid for an append to these streams."""
+    tags = {tag_of(stream) for stream in streams}
+    if len(tags) != 1 or "" in tags:
+        raise InvalidRequest(
+            "fail_if concerns the events of one {tag}, so the append must write events, and all its streams"
+            " must have the same {tag}"
+        )
+    for item in condition.query:
+        for label in item.labels:
+            check_name(label, "a label")
+        for event_type in item.types:
+            check_event_type(event_type)
