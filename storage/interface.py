@@ -263,6 +263,11 @@ class Storage(Protocol):
         """The state of the mark after the appends up to `index_max`, or None if none of them moved it."""
         ...
 
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
+        """Up to `limit` names of marks that have the prefix and sort after `after`, in UTF-8 byte order. It
+        may include one whose last move has just been scavenged."""
+        ...
+
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]:

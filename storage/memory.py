@@ -194,6 +194,9 @@ class MemoryStorage:
         at = bisect_right(moves, index_max, key=_index) - 1
         return moves[at] if at >= 0 else None
 
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
+        return self._log(partition).mark_names(prefix, after, limit)
+
     def slices(
         self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
     ) -> list[StreamSlice]:

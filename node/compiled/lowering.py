@@ -65,7 +65,7 @@ def _lower_class(name: str, cls: ast.ClassDef, lines: _ModuleText) -> None:
     bases = [ast.unparse(base) for base in cls.bases]
     fields = [statement for statement in cls.body if isinstance(statement, ast.AnnAssign)]
     options = [ast.unparse(keyword) for keyword in cls.keywords]
-    is_packed = bases in (["PackedStruct"], ["Part"])
+    is_packed = bases in (["PackedStruct"], ["Part"], ["Append"])
     if options and bases != ["NativeStruct"] and not (is_packed and options == ["frozen=True"]):
         raise ValueError(f"{name}: mypyc drops {', '.join(options)}; inherit it (storage.model.structs)")
     if name in INTERPRETED or any(base.endswith(("Error", "Exception")) for base in bases):

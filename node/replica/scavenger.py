@@ -427,7 +427,13 @@ class Scavenger:
                 bound = min(stored, self.cuts.limit(partition, is_requested=is_requested))
                 forget_until_us = self._wall_us() - self._settings.deduplication_window_ms * 1000
                 run = Scavenge(
-                    storage, partition, bound, forget_until_us, prune_until_us, _PRUNED_PER_ROUND
+                    storage,
+                    partition,
+                    bound,
+                    forget_until_us,
+                    prune_until_us,
+                    _PRUNED_PER_ROUND,
+                    is_thorough=is_requested,
                 )
                 is_done = await self._follow(partition, run)
                 if groups.get(partition) is not group:

@@ -173,7 +173,9 @@ class LogScavenging:
         removed = cleared = 0
         for partition in range(storage.partition_count):
             bound = await self._host.durable_end(partition)
-            scavenge = Scavenge(self._host.storage(), partition, bound, run.forget_until_us)
+            scavenge = Scavenge(
+                self._host.storage(), partition, bound, run.forget_until_us, is_thorough=run.is_thorough
+            )
             steps = scavenge.steps()
             while await self._advance(steps, run):
                 pass

@@ -33,6 +33,7 @@ from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, StreamDeleted, TooLarge
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
+from allsource.storage.model.labels import Labels
 from allsource.storage.model.log import MarkAt, StreamHead
 from allsource.storage.model.partition import (
     DELETION_MARKS,
@@ -74,11 +75,18 @@ class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     """For an import's `truncate` or `delete`: the version to which a shorter stream advances first."""
     deleted_at: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
     """For an import's `truncate`: the version at which the original stream was deleted and reopened."""
+    timer_labels: Labels = ()
+    """Also cancel the stream's timers that have all these labels."""
+
+    @property
+    def cancels_timers(self) -> bool:
+        """Whether it cancels all timers of the stream: it removes all events, whichever they are."""
+        return self.operation == "delete" or (self.operation == "erase" and not self.versions)
 
     def as_recorded(self) -> Deletion:
-        """The command as its record holds it. The record's state has the effect of the last two fields,
-        which release 0.3 cannot read."""
-        return msgspec.structs.replace(self, skip_to=0, deleted_at=0)
+        """The command as its record holds it. Release 0.3 cannot read the last three fields. The record's
+        state and its timer record have their effect."""
+        return msgspec.structs.replace(self, skip_to=0, deleted_at=0, timer_labels=())
 
     def encode(self) -> bytes:
         """The command as JSON."""
@@ -197,6 +205,12 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
     if len(ranges) > RANGES_MAX:
         raise _too_many_ranges(len(ranges))
     return Deletion("erase", _deletable(stream), parse_expected(expected_version), versions=ranges)
+
+
+def timer_erasure(stream: str, labels: tuple[str, ...]) -> Deletion:
+    """The command to cancel a stream's timers that have all these labels, and to remove their data. It is a
+    truncation that deletes no event."""
+    return Deletion("truncate", _deletable(stream), timer_labels=labels)
 
 
 def _deletable(stream: str) -> str:

@@ -4,6 +4,7 @@ A record is a fixed header, the heads, and the chunks, big-endian::
 
     crc32          u32   of everything after it up to the end of the heads
     format         u8    2; 3 for a record that holds a deletion or that scavenging wrote; 4 with labels
+                         or timers
     kind           u8    EVENTS, NOOP, CONFIG or GAP; others are rejected, not skipped
     flags          u8    0, or 1 for a record of format 4 that would have format 3 without its labels
     partition      u16
@@ -21,6 +22,7 @@ A record is a fixed header, the heads, and the chunks, big-endian::
     chunks               the chunks' bytes (`chunks`), concatenated, in the order of the heads
 
     append = [[part, ...], [mark, ...]]
+             and a last element [[mark's name, timer record], ...] if it changes timers
     part   = [stream, first_version, count, first_id, first_tag_number, [type, ...], [chunk, ...]]
              and a last element [label, ...] if it has labels
     chunk  = [count, raw_size, stored_size, codec, crc32]
@@ -35,7 +37,8 @@ Format 3 adds what `scavenge` leaves behind. A *hollow* part has no chunks: its 
 *filler* is a hollow part without a stream, which only occupies positions. A *gap* stands for a run of
 committed entries of one term that hold nothing any more.
 
-Format 4 adds labels, and only a record with a labelled part has it. A hollow part has no labels.
+Format 4 adds labels and timer records (`timer_records`), and only a record with either has it. A hollow
+part has no labels. Timer records need scavenging, so they count as deletions do for the flag.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
 leader. A follower decodes the heads, which its indexes need, never the events.
@@ -193,6 +196,16 @@ class Mark(NamedTuple):
     generation: _Any
 
 
+class TimerRecord(NamedTuple):
+    """The timers of one stream, packed, and the mark of the same append that points to them."""
+
+    mark: _Name
+    content: bytes
+
+
+_TimerRecords = Annotated[tuple[TimerRecord, ...], msgspec.Meta(max_length=APPENDS_MAX)]
+
+
 class Append(PackedStruct, frozen=True):
     """One atomic append of an entry. Each mark appears once. If a stream appears again, its versions
     continue from the previous part."""
@@ -200,12 +213,31 @@ class Append(PackedStruct, frozen=True):
     parts: Annotated[tuple[Part, ...], msgspec.Meta(max_length=APPENDS_MAX)]
     marks: Annotated[tuple[Mark, ...], msgspec.Meta(max_length=APPENDS_MAX)] = ()
 
+    @property
+    def timers(self) -> tuple[TimerRecord, ...]:
+        """Its timer records. Only a `TimedAppend` has any."""
+        return ()
+
+
+class TimedAppend(Append, frozen=True):
+    """An append that changes timers. Like `LabelledPart`, it is a struct of its own."""
+
+    timers: _TimerRecords = ()
+
 
 class _AppendWithLabels(PackedStruct, frozen=True):
     """An `Append` as it is decoded from a record of format 4."""
 
     parts: Annotated[tuple[LabelledPart, ...], msgspec.Meta(max_length=APPENDS_MAX)]
     marks: Annotated[tuple[Mark, ...], msgspec.Meta(max_length=APPENDS_MAX)] = ()
+    timers: _TimerRecords = ()
+
+
+def append_with(
+    parts: tuple[Part, ...], marks: tuple[Mark, ...], timers: tuple[TimerRecord, ...]
+) -> Append:
+    """The append with these timer records, which may be none."""
+    return TimedAppend(parts, marks, timers) if timers else Append(parts, marks)
 
 
 class Place(NamedTuple):
@@ -276,7 +308,7 @@ class Entry(NativeStruct, eq=False, gc=False):
 
     @property
     def has_labels(self) -> bool:
-        """Whether a part has labels, so that only a version that supports them can read the record."""
+        """Whether it has labels or timer records, so that only a version with format 4 can read it."""
         return self.record[_FORMAT_AT] == FORMAT_WITH_LABELS
 
     @property
@@ -417,8 +449,11 @@ def make_entry(
                 count += part.count
                 if type(part) is LabelledPart:
                     has_labels = True
-            if new.append.marks and _is_deletion(new.append.marks[0]):
-                form = FORMAT_WITH_DELETIONS
+            if new.append.marks:
+                if type(new.append) is TimedAppend:
+                    form, has_labels = FORMAT_WITH_DELETIONS, True
+                elif _is_deletion(new.append.marks[0]):
+                    form = FORMAT_WITH_DELETIONS
             chunks += new.data
     if has_labels:
         form, flags = FORMAT_WITH_LABELS, _WITH_DELETIONS if form == FORMAT_WITH_DELETIONS else 0
@@ -529,7 +564,11 @@ def _appends_with_labels(heads: bytes) -> tuple[tuple[Append, ...], str]:
                 return (), f"a part of {part.stream!r} repeats a label, or has labels but no events"
             has_labels = has_labels or bool(labels)
             parts.append(part if labels else with_content(part, part.chunks, ()))
-        appends.append(Append(tuple(parts), append.marks))
+        if append.timers:
+            if not {record.mark for record in append.timers} <= {mark.name for mark in append.marks}:
+                return (), "a timer record has no mark"
+            has_labels = True
+        appends.append(append_with(tuple(parts), append.marks, append.timers))
     return tuple(appends), "" if has_labels else "it has the format of labels, but no labels"
 
 

@@ -184,6 +184,20 @@ class ConditionFailed(Rejected):
         )
 
 
+class TimerFired(Rejected):
+    """The append cancels a timer whose event is already stored. `details["names"]` lists such timers."""
+
+    code = "timer_fired"
+
+    def __init__(self, stream: str, names: list[str]) -> None:
+        super().__init__(
+            f"stream {stream!r}: too late to cancel {', '.join(map(repr, names))}, because the event is"
+            " already stored; nothing was written, read the stream and decide again",
+            stream=stream,
+            names=names,
+        )
+
+
 class MarkRefused(Rejected):
     """The mark is already at or past the position, or has a higher generation. `details` holds its current
     position and generation."""

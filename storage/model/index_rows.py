@@ -7,7 +7,7 @@ bucket are summed. Only the buckets whose sums differ are read again and compare
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -115,6 +115,8 @@ class MemoryIndexes:
     tags: dict[str, list[TagSlice]] = field(default_factory=dict)
     marks: dict[str, list[MarkAt]] = field(default_factory=dict)
     """Every move of every mark, by its name."""
+    mark_order: list[str] = field(default_factory=list)
+    """The names of the marks, sorted."""
     labels: dict[bytes, list[TagSlice]] = field(default_factory=dict)
     """By `label_digest`."""
 
@@ -133,6 +135,8 @@ class MemoryIndexes:
                     self.tags.setdefault(tag_of(part.stream), []).append(numbers)
                 number += 1
             for name, position, generation in append.marks:
+                if name not in self.marks:
+                    insort(self.mark_order, name)
                 self.marks.setdefault(name, []).append(MarkAt(position, generation, index, ordinal))
         for digest, *fields in label_rows(entry):
             self.labels.setdefault(digest, []).append(TagSlice(*fields))
@@ -148,9 +152,16 @@ class MemoryIndexes:
             _remove(self.labels, digest, number, itemgetter(0))
         for name, index, ordinal, *_ in marks:
             _remove(self.marks, name, (index, ordinal), attrgetter("index", "ordinal"))
+            if name not in self.marks:
+                del self.mark_order[bisect_left(self.mark_order, name)]
         for first_id, *place in ids:
             if self.ids.get(first_id) == tuple(place):  # otherwise a later append has reused the id
                 del self.ids[first_id]
+
+    def mark_names(self, prefix: str, after: str, limit: int) -> list[str]:
+        """See `Storage.mark_names`."""
+        at = max(bisect_left(self.mark_order, prefix), bisect_right(self.mark_order, after))
+        return [name for name in self.mark_order[at : at + limit] if name.startswith(prefix)]
 
     def rows(self, kind: Index) -> Iterator[Row]:
         """All rows of one index."""

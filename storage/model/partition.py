@@ -36,6 +36,8 @@ DELETIONS = "$deletions/"
 """The prefix of the streams of deletion records, one in each partition (`model.deletions`)."""
 DELETION_MARKS = "$deleted/"
 """The prefix of the marks that point to deletion records."""
+TIMER_MARKS = "$timers/"
+"""The prefix of the marks that index timers (`model.timer_records`)."""
 POLICY_STREAM = "$retention"
 """The stream of the retention policies (`model.retention`). It is hashed like an application's stream."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)

@@ -2,7 +2,7 @@
 
 Each replica scavenges its own log, and only committed entries. A rewritten entry keeps its term, index,
 positions, and the numbering of its appends and parts, so index rows are only removed, never changed. There
-are three passes, each with its own cursor (`ScavengeProgress`):
+are four passes, each with its own cursor (`ScavengeProgress`):
 
 1. **Clear.** For each deletion record, the deleted parts lose their chunks, and erased events their data
    and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
@@ -14,6 +14,9 @@ are three passes, each with its own cursor (`ScavengeProgress`):
    stream and its tag had reached there.
 3. **Prune.** A move of a mark is removed once a later move is committed. A consumer group's claims and
    resets stay (`groups.sets_position`).
+4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
+   than the deduplication window, so that a restore to an earlier point finds them. Clearing removes them
+   at once for a deletion that is meant to remove the data of timers.
 
 An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
 a fork. Every step is idempotent and stores its progress atomically with its changes, so a crash only
@@ -44,6 +47,7 @@ from allsource.storage.model.entry import (
     LocatedPart,
     NewAppend,
     Part,
+    append_with,
     chunk_heads,
     filler,
     is_filler,
@@ -53,8 +57,9 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.groups import sets_position
 from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
-from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
+from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, TIMER_MARKS, deletions_stream
 from allsource.storage.model.retention_sizes import RetentionLog
+from allsource.storage.model.timer_records import COUNT_MARK, stream_mark, stream_mark_of
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
@@ -67,6 +72,9 @@ collecting saves rewriting it once for each."""
 
 class ScavengeStore(RetentionLog, Protocol):
     """The part of `Storage` that scavenging needs."""
+
+    @property
+    def has_labels(self) -> bool: ...
 
     def load(self, partition: int) -> PartitionState: ...
 
@@ -84,6 +92,8 @@ class ScavengeProgress(NamedTuple):
     """The last version of the deletion stream whose event ids are removed."""
     pruned: int = 0
     """The last log index whose mark moves have displaced the earlier ones."""
+    timers: int = 0
+    """The same for timer records."""
 
 
 def progress_of(store: ScavengeStore, partition: int) -> ScavengeProgress:
@@ -118,9 +128,11 @@ class Scavenge:
         forget_until_us: int,
         prune_until_us: int = NUMBER_MAX,
         prune_entries_max: int = NUMBER_MAX,
+        *,
+        is_thorough: bool = False,
     ) -> None:
         """Only moves dated `prune_until_us` or earlier displace others, and pruning examines about
-        `prune_entries_max` entries."""
+        `prune_entries_max` entries. With `is_thorough`, timer records are pruned like moves."""
         self.progress = progress_of(store, partition)
         self.has_more = False
         """Whether pruning stopped at `prune_entries_max`."""
@@ -131,10 +143,15 @@ class Scavenge:
         self._bound = bound
         self._stream = deletions_stream(partition, store.partition_count)
         self._forget_until_us = forget_until_us
-        self._prune_until_us = prune_until_us
+        self._until_us = {"pruned": prune_until_us, "timers": prune_until_us}
+        """By the cursor of each pruning pass."""
+        if not is_thorough:
+            self._until_us["timers"] = min(prune_until_us, forget_until_us)
         self._prune_entries_max = prune_entries_max
-        self._pruned = min(self.progress.pruned, bound)
-        """The moves up to this index displace earlier ones."""
+        self._pruned = {cursor: min(getattr(self.progress, cursor), bound) for cursor in self._until_us}
+        """The moves up to these indexes displace earlier ones."""
+        self._timers_cleared: dict[str, int] = {}
+        """By a stream's timer mark, the index of a deletion that displaces its earlier timer records."""
         self._current = DeletionView(store, partition, bound)
         self._expired = DeletionView(store, partition, 0)
         """The states as of the newest record that is outside the deduplication window."""
@@ -144,7 +161,9 @@ class Scavenge:
         """Run all passes. Forgetting comes first, because it also clears what it touches."""
         yield from self._follow_records(forgets=True)
         yield from self._follow_records(forgets=False)
-        yield from self._prune()
+        yield from self._prune("pruned")
+        if self._store.has_labels and self._store.mark(self._partition, COUNT_MARK) is not None:
+            yield from self._prune("timers")
 
     # -- finding the affected entries
 
@@ -167,6 +186,7 @@ class Scavenge:
                 yield from self._rewrite(indexes)
                 self._save(self.progress._replace(**{"forgotten" if forgets else "cleared": done}))
                 indexes.clear()
+                self._timers_cleared.clear()
             if not due:
                 return
 
@@ -185,6 +205,8 @@ class Scavenge:
             erased = set(state.erased).difference(previous.erased)
             ranges = [(previous.first_version, state.first_version - 1), *erased]
         yield
+        if self._store.has_labels and (command.operation != "truncate" or command.before == 1):
+            yield from self._collect_timers(stream_mark(command.stream), piece.index, indexes)
         for version, last in ranges:
             while version <= last:
                 slices = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
@@ -192,32 +214,39 @@ class Scavenge:
                 version = slices[-1].first_version + slices[-1].count if slices else last + 1
                 yield
 
-    def _prune(self) -> Iterator[None]:
-        store, partition = self._store, self._partition
+    def _collect_timers(self, name: str, index: int, indexes: set[int]) -> Iterator[None]:
+        """Add the indexes of a stream's timer records up to the deletion at `index`."""
+        while record := self._store.mark(self._partition, name, index_max=index):
+            self._timers_cleared[name] = max(record.index, self._timers_cleared.get(name, 0))
+            indexes.add(record.index)
+            index = record.index - 1
+            yield
+
+    def _prune(self, cursor: str) -> Iterator[None]:
+        store, partition, pruned = self._store, self._partition, self._pruned
         indexes: set[int] = set()
-        examined, is_last = 0, self._pruned == self._bound
+        examined, is_last, has_more = 0, pruned[cursor] == self._bound, False
         while not is_last:
-            for entry in store.entries(partition, self._pruned + 1, self._bound, STEP_BYTES // 2):
-                if is_last := entry.timestamp_us > self._prune_until_us:
+            for entry in store.entries(partition, pruned[cursor] + 1, self._bound, STEP_BYTES // 2):
+                if is_last := entry.timestamp_us > self._until_us[cursor]:
                     break
-                names = [mark.name for append in entry.appends for mark in append.marks]
+                names = _moved_in(entry, timers=cursor == "timers")
                 if len(set(names)) < len(names):
                     indexes.add(entry.index)
                 for name in set(names):
-                    if not name.startswith(DELETION_MARKS) and (
-                        previous := store.mark(partition, name, index_max=entry.index - 1)
-                    ):
+                    if previous := store.mark(partition, name, index_max=entry.index - 1):
                         indexes.add(previous.index)
-                self._pruned = min(entry.index, self._bound)
+                pruned[cursor] = min(entry.index, self._bound)
                 examined += 1
             yield
-            is_last = is_last or self._pruned == self._bound
-            self.has_more = not is_last and examined >= self._prune_entries_max
-            is_last = is_last or self.has_more
+            is_last = is_last or pruned[cursor] == self._bound
+            has_more = not is_last and examined >= self._prune_entries_max
+            is_last = is_last or has_more
             if is_last or len(indexes) >= _INDEXES_MAX:
                 yield from self._rewrite(indexes)
-                self._save(self.progress._replace(pruned=self._pruned))
+                self._save(self.progress._replace(**{cursor: pruned[cursor]}))
                 indexes.clear()
+        self.has_more |= has_more
 
     # -- rewriting them
 
@@ -259,7 +288,8 @@ class Scavenge:
 
     def _save(self, progress: ScavengeProgress) -> None:
         if progress != self.progress:
-            meta = {progress_key(self._partition): msgspec.msgpack.encode(progress)}
+            stored = progress if progress.timers else progress[:-1]  # release 0.3 reads three cursors
+            meta = {progress_key(self._partition): msgspec.msgpack.encode(stored)}
             self._store.rewrite(self._partition, (), meta)
             self.progress = progress
 
@@ -289,24 +319,31 @@ class Scavenge:
     def _append(
         self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
     ) -> NewAppend:
-        marks = append.marks
-        if not sets_position(marks):
-            marks = tuple(
-                mark for mark in marks if not self._is_superseded(mark.name, entry.index, ordinal)
-            )
-        parts = append.parts
-        if parts and parts[0].stream.startswith(DELETIONS) and not marks:
+        is_claim = sets_position(append.marks)
+        marks = tuple(
+            mark
+            for mark in append.marks
+            if (is_claim and not mark.name.startswith(TIMER_MARKS))
+            or not self._is_superseded(mark.name, entry.index, ordinal)
+        )
+        names = {mark.name for mark in marks} if append.timers else ()
+        parts, timers = append.parts, tuple(record for record in append.timers if record.mark in names)
+        is_record = bool(parts) and parts[0].stream.startswith(DELETIONS)
+        if is_record and not (marks and marks[0].name.startswith(DELETION_MARKS)):
             gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
-            return NewAppend(Append((gone,)), ())
+            return NewAppend(append_with((gone,), marks, timers), ())
         # All or none, so that a retry gets the whole result.
         if all(self._is_forgotten(part) and not self._ends_at_fork(part, entry.index) for part in parts):
-            return NewAppend(Append(tuple(filler(part.count) for part in parts), marks), ())
+            return NewAppend(append_with(tuple(filler(part.count) for part in parts), marks, timers), ())
         cleared = [_cleared(entry, each, self._state_of(each.part, self._current)) for each in located]
         data = tuple(packed for _, every in cleared for packed in every)
-        return NewAppend(Append(tuple(part for part, _ in cleared), marks), data)
+        return NewAppend(append_with(tuple(part for part, _ in cleared), marks, timers), data)
 
     def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
-        bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned
+        if own := stream_mark_of(name):
+            name, bound = own, max(self._pruned["timers"], self._timers_cleared.get(own, 0))
+        else:
+            bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._pruned["pruned"]
         newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None
         return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
 
@@ -340,6 +377,14 @@ class Scavenge:
 
     def _slices(self, stream: str, version: int, slices_max: int) -> list[StreamSlice]:
         return self._store.slices(self._partition, stream, version, forward=True, slices_max=slices_max)
+
+
+def _moved_in(entry: Entry, *, timers: bool) -> list[str]:
+    """The marks of an entry's timer records, or else its marks that the third pass prunes."""
+    if timers:
+        return [record.mark for append in entry.appends for record in append.timers]
+    names = [mark.name for append in entry.appends for mark in append.marks]
+    return [name for name in names if not name.startswith(DELETION_MARKS) and not stream_mark_of(name)]
 
 
 def _cleared(entry: Entry, located: LocatedPart, state: DeletionState) -> tuple[Part, list[bytes]]:

@@ -1,22 +1,29 @@
-"""Timers: events that are appended to a stream when they are due."""
+"""Timers: events that are appended to a stream when they are due.
+
+This module has what callers and requests hold. `timer_records` decides what an append does to the timers.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
 
 from allsource.storage.model.arguments import describe_value
-from allsource.storage.model.chunks import Chunk, pack_chunks
-from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import NewEvent
+from allsource.storage.model.chunks import Chunk, check_chunks, pack_chunks
+from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.labels import Labels, labels_of
 from allsource.storage.model.packing import Natural
-from allsource.storage.model.partition import check_name
-from allsource.storage.model.times import as_microseconds
+from allsource.storage.model.partition import DOT_SEGMENTS, SYSTEM_PREFIX, check_name
+from allsource.storage.model.times import LAST_US, as_datetime, as_microseconds
 
 TIMERS_MAX = 1024
-"""The most timers that one append sets, and the most that it cancels."""
+"""The most timers that one append sets, the most that it cancels, and the most that a stream has."""
+TIMER_BYTES_MAX = 256 << 10
+"""The most bytes of a stream's pending timers together. Each change of them stores all of them again."""
 
 
 class Timer(NamedTuple):
@@ -27,6 +34,22 @@ class Timer(NamedTuple):
     due: datetime | timedelta
     event: NewEvent
     labels: Iterable[str] = ()
+
+
+class PendingTimer(NamedTuple):
+    """A timer that has not fired yet. `event` has the id with which it will be stored. `due_us` is in
+    microseconds since 1970 (UTC), and is also available as a `datetime`."""
+
+    stream: str
+    name: str
+    due_us: int
+    event: NewEvent
+    labels: tuple[str, ...]
+
+    @property
+    def due(self) -> datetime:
+        """When it is due."""
+        return as_datetime(self.due_us)
 
 
 class SetTimer(NamedTuple):
@@ -41,10 +64,18 @@ class SetTimer(NamedTuple):
 
 
 class CancelTimer(NamedTuple):
-    """The cancellation of a timer in a request."""
+    """The cancellation of a timer in a request. `id` identifies a retry of an append without any event."""
 
     stream: str
     name: str
+    id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class Firing(NamedTuple):
+    """Marks a request that only the store makes: each of its parts is the event of a pending timer. No
+    stream of the partition is queued before `queue_from_us` (`reading.timers`); 0 says nothing."""
+
+    queue_from_us: Natural = 0
 
 
 def timers_of(stream: str, timers: object) -> list[SetTimer]:
@@ -76,7 +107,46 @@ def cancellations_of(stream: str, names: object) -> list[CancelTimer]:
     """The timers of a stream that a caller cancels. Raises `InvalidRequest`."""
     if isinstance(names, str | bytes) or not isinstance(names, Iterable):
         raise InvalidRequest(f"cancel_timers must be a list of names, not {describe_value(names)}")
-    cancelled = [CancelTimer(stream, name) for name in names]
-    for _, name in cancelled:
-        check_name(name, "a timer's name")
+    cancelled = [CancelTimer(stream, name, new_event_id()) for name in names]
+    for cancellation in cancelled:
+        check_name(cancellation.name, "a timer's name")
     return cancelled
+
+
+def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], bytes_max: int) -> None:
+    """Validate the untrusted timers of an append. An event may have `bytes_max`. Raises `InvalidRequest` or
+    `TooLarge`."""
+    for verb, changes in (("set", timers), ("cancel", cancelled)):
+        if len(changes) > TIMERS_MAX:
+            raise TooLarge(
+                f"an append can {verb} at most {TIMERS_MAX} timers; split it",
+                limit=TIMERS_MAX,
+                actual=len(changes),
+            )
+        for change in changes:
+            check_name(change.name, "a timer's name")
+            if change.stream[:1] == SYSTEM_PREFIX or change.stream in DOT_SEGMENTS:
+                raise InvalidRequest(f"stream {change.stream!r} cannot have timers: its name is reserved")
+    if len({timer[:2] for timer in timers}) < len(timers):
+        raise InvalidRequest(
+            "an append can set each timer of a stream only once; give them different names"
+        )
+    if (size := sum(chunk.raw_size for timer in timers for chunk in timer.chunks)) > 2 * TIMER_BYTES_MAX:
+        raise too_many_timer_bytes(size)
+    for timer in timers:
+        labels_of(f"the labels of timer {timer.name!r}", timer.labels)
+        if len(timer.chunks) != 1 or timer.chunks[0].count != 1:
+            raise InvalidRequest(f"timer {timer.name!r} must have exactly one event")
+        check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
+        if timer.due_us > LAST_US:
+            raise InvalidRequest(f"timer {timer.name!r} is due after the year 9999")
+
+
+def too_many_timer_bytes(actual: int) -> TooLarge:
+    """The error for an append whose timers would not fit into a log entry."""
+    limit = 2 * TIMER_BYTES_MAX
+    return TooLarge(
+        f"the streams whose timers an append changes can have at most {limit} bytes of timers; split it",
+        limit=limit,
+        actual=actual,
+    )

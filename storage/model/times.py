@@ -11,7 +11,8 @@ from allsource.storage.model.errors import InvalidRequest
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
-_LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
+LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
+"""The end of the year 9999."""
 
 _TYPED = re.compile(
     r"(?P<date>\d{4}-\d\d-\d\d)(?:(?:T| +)(?P<time>\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?))?"
@@ -43,7 +44,7 @@ def read_time(text: str) -> datetime:
 
 def as_datetime(microseconds: int) -> datetime:
     """Microseconds since 1970 as a time in UTC; later than the year 9999 becomes the end of that year."""
-    return _EPOCH + timedelta(microseconds=min(microseconds, _LAST_US))
+    return _EPOCH + timedelta(microseconds=min(microseconds, LAST_US))
 
 
 def as_microseconds(moment: datetime) -> int:

@@ -37,6 +37,17 @@ _MARK = """
     WHERE partition_id = $1 AND name BETWEEN $2 AND $2 AND log_index < $3
     ORDER BY name DESC, log_index DESC, ordinal DESC LIMIT 1
 """
+_MARK_NAMES = """
+    WITH RECURSIVE found (name) AS (
+        SELECT $3::text COLLATE "C"
+        UNION ALL
+        SELECT (SELECT name FROM log_marks
+                WHERE partition_id = $1 AND name > found.name AND name BETWEEN $4 AND $5 AND log_index < $2
+                ORDER BY name, log_index, ordinal LIMIT 1)
+        FROM found WHERE name IS NOT NULL)
+    SELECT name FROM found WHERE name IS NOT NULL OFFSET 1 LIMIT $6
+"""
+"""Skips from name to name, because a mark can have any number of moves."""
 
 
 class _Slices:
@@ -173,6 +184,14 @@ async def mark(connection: Any, log_id: int, name: str, bound: int) -> MarkAt | 
     """The mark as the newest append left it."""
     row = await connection.fetchrow(_MARK, log_id, name, bound)
     return MarkAt(*row) if row else None
+
+
+async def mark_names(
+    connection: Any, log_id: int, prefix: str, after: str, bound: int, limit: int
+) -> list[str]:
+    """As `Storage.mark_names`."""
+    rows = await connection.fetch(_MARK_NAMES, log_id, bound, after, prefix, prefix_end(prefix), limit)
+    return [row[0] for row in rows]
 
 
 async def rows(connection: Any, log_id: int, index: Index, bound: int, last: Row | None) -> list[Row]:

@@ -72,6 +72,7 @@ class PartitionLayer(MemoryIndexes):
         kept = bisect_left(self.entries, first, key=_index)
         del self.entries[kept:], self.opens_term[kept:]
         self.slices, self.ids, self.tags, self.marks, self.labels = {}, {}, {}, {}, {}
+        self.mark_order = []
         for entry in self.entries:
             self.index(entry)
 
@@ -232,6 +233,14 @@ class Overlay:
             if moved is not None:
                 return moved
         return None
+
+    def mark_names(self, prefix: str, after: str, limit: int) -> set[str]:
+        """At least the first `limit` such names (`Storage.mark_names`) that are above the database."""
+        names: set[str] = set()
+        for share, bound in self._shares:
+            own = share.mark_names(prefix, after, limit if bound == INDEX_MAX else len(share.marks))
+            names.update(name for name in own if share.marks[name][0].index < bound)
+        return names
 
     def index_rows(self, index: Index) -> Iterator[IndexRow]:
         """The rows of one index that are above the database, for verification."""

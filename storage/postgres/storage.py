@@ -577,6 +577,14 @@ class PostgresStorage:
             self._marks.put((partition, name), move)
         return move
 
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
+        self._check_open()
+        overlay = self._overlay(partition)
+        names = self._session.query_log(
+            log_indexes.mark_names, partition, prefix, after, overlay.bound, limit
+        )
+        return sorted({*names, *overlay.mark_names(prefix, after, limit)})[:limit]
+
     def streams(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
     ) -> list[tuple[str, StreamHead]]:

@@ -139,6 +139,11 @@ def move_of(key: bytes, value: bytes) -> MarkAt:
     return MarkAt(*_MOVE.unpack(value), *_PLACE.unpack(key[-_PLACE.size :]))
 
 
+def mark_of(key: bytes) -> str:
+    """The name in a key of `marks`."""
+    return key[2:-13].decode()
+
+
 def _slice_row(key: bytes, value: bytes) -> Row:
     return key[2:-9].decode(), *slice_of(key, value)
 
@@ -156,7 +161,7 @@ def _id_row(key: bytes, value: bytes) -> Row:
 
 
 def _mark_row(key: bytes, value: bytes) -> Row:
-    return key[2:-13].decode(), *_PLACE.unpack(key[-12:]), *_MOVE.unpack(value)
+    return mark_of(key), *_PLACE.unpack(key[-12:]), *_MOVE.unpack(value)
 
 
 ROWS = {

@@ -575,6 +575,22 @@ class RocksStorage:
         return None
 
     @named_faults
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
+        begin = keys.stream_key(partition, prefix)
+        cursor, names = self._database.marks.iter(), list[str]()
+        # 0x01 sorts after all moves of a mark, and before every longer name.
+        cursor.seek(max(begin, keys.stream_key(partition, after) + b"\1"))
+        while len(names) < limit and cursor.valid() and (key := cursor.key()).startswith(begin):
+            name = keys.mark_of(key)
+            if names and names[-1] == name:
+                cursor.seek(keys.stream_key(partition, name) + b"\1")
+            else:
+                names.append(name)
+                cursor.next()
+        cursor.status()
+        return names
+
+    @named_faults
     def streams(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
     ) -> list[tuple[str, StreamHead]]:

@@ -1,0 +1,251 @@
+"""How a partition stores timers, and what an append does to them.
+
+Timers are not events, and take no positions, so no read or subscription meets them. An append that changes
+a stream's timers carries a *timer record* (`entry.Append.timers`) with all of them. As with deletions, the
+newest record of a stream supersedes the earlier ones, and system marks index it:
+
+    $timers/stream/<stream's digest>         points to the newest record. Its position is the time at which
+                                             the stream is queued, or 0 if no timer is pending.
+    $timers/queue/<that time>/<the digest>   sorts the streams by that time. It is *stale* if the first mark
+                                             has another time by now.
+    $timers/count                            the partition's number of pending timers
+    $timers/from                             all marks of the queue before this time are stale
+
+A stream is queued at its earliest due time, but never before the append that queues it. Timestamps do not
+decrease, so nothing is ever added to the part of the queue that lies before the log's committed time.
+
+A firing is an ordinary append of the timers' events, whose record lacks those timers. It is rejected unless
+they are still pending. So a firing and a cancellation are ordered like any two appends, and exactly one of
+them takes effect (RULES.md rule 45).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from hashlib import blake2b
+from operator import attrgetter
+from typing import NamedTuple, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from allsource.storage.model.chunks import PackedEvent, unpack_chunks
+from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.entry import Append, Mark, NewAppend, Place, TimedAppend, TimerRecord
+from allsource.storage.model.errors import Corrupt, NotFound, Rejected, TimerFired, TooLarge
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.log import MarkAt
+from allsource.storage.model.packing import new_tuple, pack
+from allsource.storage.model.partition import TIMER_MARKS
+from allsource.storage.model.timers import (
+    TIMER_BYTES_MAX,
+    TIMERS_MAX,
+    PendingTimer,
+    SetTimer,
+    too_many_timer_bytes,
+)
+
+STREAM_MARKS, QUEUE_MARKS = f"{TIMER_MARKS}stream/", f"{TIMER_MARKS}queue/"
+COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
+
+FIRED_MAX = 1024
+"""How many names of fired timers a stream remembers, to reject their cancellation."""
+REQUESTS_MAX = 256
+"""How many appends without events a stream remembers, to recognize a retry."""
+
+_KEY_BYTES = 8
+_DIGEST_CHARS = 32
+_MARKS_BYTES = 200
+"""An upper bound for what the marks of one record add to an entry."""
+
+
+class StoredTimer(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A pending timer in a record."""
+
+    name: str
+    due_us: int
+    event: PackedEvent
+    labels: tuple[str, ...]
+
+
+class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The content of a timer record."""
+
+    stream: str
+    revision: int = 0
+    """The number of the stream's records so far."""
+    queued_us: int = 0
+    pending: tuple[StoredTimer, ...] = ()
+    """By due time, and then in the order in which they were set."""
+    fired: tuple[bytes, ...] = ()
+    """The keys of the names whose newest timer has fired, oldest first."""
+    requests: tuple[bytes, ...] = ()
+    """The keys of the appends without events that changed the timers, oldest first."""
+
+    def listed(self) -> list[PendingTimer]:
+        """The pending timers, as callers get them."""
+        return [
+            PendingTimer(self.stream, each.name, each.due_us, new_tuple(NewEvent, each.event), each.labels)
+            for each in self.pending
+        ]
+
+
+class TimerLog(Protocol):
+    """The part of `append.DecisionLog` that timers need."""
+
+    def timers(self, stream: str) -> tuple[StreamTimers, Place]:
+        """The stream's newest timer record and its place, or an empty record at `NOWHERE`."""
+        ...
+
+    def mark(self, name: str) -> MarkAt | None:
+        """The mark, None if it was never set."""
+        ...
+
+
+NOWHERE = Place(0, 0)
+_decode = msgspec.msgpack.Decoder(StreamTimers).decode
+
+
+def timers_in(record: bytes) -> StreamTimers:
+    """Decode a timer record. Raises `Corrupt`."""
+    try:
+        return _decode(record)
+    except ValueError as error:
+        raise Corrupt(f"unreadable timer record: {error}") from error
+
+
+# -- marks
+
+
+def stream_mark(stream: str) -> str:
+    """The mark that points to a stream's newest timer record."""
+    return STREAM_MARKS + blake2b(stream.encode(), digest_size=_DIGEST_CHARS // 2).hexdigest()
+
+
+def queue_at(time_us: int) -> str:
+    """A name that sorts after the marks of the queue before this time, and before all others."""
+    return f"{QUEUE_MARKS}{time_us:016x}/"
+
+
+def queued_at(name: str) -> int:
+    """The time in a mark of the queue, or in a result of `queue_at`."""
+    return int(name[len(QUEUE_MARKS) :].partition("/")[0], 16)
+
+
+def stream_mark_of(name: str) -> str:
+    """The `stream_mark` of the record that a mark belongs to. Empty for a mark without a timer record."""
+    return STREAM_MARKS + name[-_DIGEST_CHARS:] if name.startswith((STREAM_MARKS, QUEUE_MARKS)) else ""
+
+
+# -- changes
+
+
+class Change(NamedTuple):
+    """What an append does to the timers of one stream."""
+
+    before: StreamTimers
+    after: StreamTimers
+
+
+def key_of(*values: object) -> bytes:
+    """A short digest, from which a record recognizes a name or a request without holding it."""
+    return blake2b(pack(values), digest_size=_KEY_BYTES).digest()
+
+
+def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Rejected:
+    """The timers without those that have these names, or the reason why it is too late."""
+    if fired := [name for name in dict.fromkeys(names) if key_of(name) in timers.fired]:
+        return TimerFired(timers.stream, fired)
+    return _with_pending(timers, [timer for timer in timers.pending if timer.name not in names])
+
+
+def with_set(timers: StreamTimers, new: Sequence[SetTimer], now_us: int) -> StreamTimers | Rejected:
+    """The timers with new ones, which replace those of their names, or the limit that they exceed."""
+    names = {timer.name for timer in new}
+    pending = [timer for timer in timers.pending if timer.name not in names]
+    pending += [_stored(timer, timers.revision, now_us) for timer in new]
+    for what, limit, actual in (
+        ("pending timers", TIMERS_MAX, len(pending)),
+        ("bytes of pending timers", TIMER_BYTES_MAX, len(pack(pending))),
+    ):
+        if actual > limit:
+            return TooLarge(
+                f"stream {timers.stream!r} can have at most {limit} {what}; spread them over more streams",
+                limit=limit,
+                actual=actual,
+            )
+    keys = set(map(key_of, names)) if timers.fired else set()
+    fired = tuple(key for key in timers.fired if key not in keys)
+    queued_us = min(timers.queued_us or now_us, now_us)
+    pending.sort(key=attrgetter("due_us"))
+    return _with_pending(replace(timers, fired=fired, queued_us=queued_us), pending)
+
+
+def _stored(timer: SetTimer, revision: int, now_us: int) -> StoredTimer:
+    """The event gets an id of its own, because a caller may use one `NewEvent` for many timers."""
+    ((event_id, event_type, data, metadata, encoding),) = unpack_chunks(timer.chunks)
+    digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
+    # A UUID of version 8. It keeps the time of a version 7, so that it stays near the end of the index.
+    own_id = (
+        event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
+    )
+    due_us = timer.due_us + (now_us if timer.is_delay else 0)
+    return StoredTimer(timer.name, due_us, (own_id, event_type, data, metadata, encoding), timer.labels)
+
+
+def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | Rejected:
+    """The timers after those with these events have fired, or an error if one is no longer pending."""
+    keys = [key_of(timer.name) for timer in timers.pending if timer.event[0] in event_ids]
+    if len(keys) < len(event_ids):
+        return NotFound(f"a timer of stream {timers.stream!r} is no longer pending", stream=timers.stream)
+    pending = [timer for timer in timers.pending if timer.event[0] not in event_ids]
+    return _with_pending(replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:]), pending)
+
+
+def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
+    """The timers that remain after a deletion of their stream's events."""
+    if command.cancels_timers:
+        return _with_pending(replace(timers, fired=()), ())
+    if labels := set(command.timer_labels):
+        return _with_pending(timers, [each for each in timers.pending if not labels.issubset(each.labels)])
+    return timers
+
+
+def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:
+    """The timers with the key of an append that has no event id."""
+    return replace(timers, requests=(*timers.requests, request_key)[-REQUESTS_MAX:])
+
+
+def _with_pending(timers: StreamTimers, pending: Sequence[StoredTimer]) -> StreamTimers:
+    queued_us = max(pending[0].due_us, timers.queued_us, 1) if pending else 0
+    return replace(timers, pending=tuple(pending), queued_us=queued_us)
+
+
+def with_records(new: NewAppend, changes: Iterable[Change], log: TimerLog) -> NewAppend | TooLarge:
+    """The append with a record and its marks for each stream whose timers differ."""
+    records: list[TimerRecord] = []
+    marks, added = list(new.append.marks), 0
+    for before, after in changes:
+        if after == before:
+            continue
+        name, revision = stream_mark(after.stream), before.revision + 1
+        records.append(TimerRecord(name, pack(replace(after, revision=revision))))
+        marks.append(Mark(name, after.queued_us, revision))
+        if after.pending:
+            marks.append(Mark(queue_at(after.queued_us) + name[-_DIGEST_CHARS:], 0, revision))
+        added += len(after.pending) - len(before.pending)
+    if not records:
+        return new
+    if (size := sum(len(record.content) + _MARKS_BYTES for record in records)) > 2 * TIMER_BYTES_MAX:
+        return too_many_timer_bytes(size)
+    count = log.mark(COUNT_MARK) or MarkAt(0, 0, 0, 0)  # a PostgreSQL repository counts its rows instead
+    marks.append(Mark(COUNT_MARK, max(0, count.position + added), count.generation + 1))
+    return NewAppend(TimedAppend(new.append.parts, tuple(marks), tuple(records)), new.data)
+
+
+def queue_from(time_us: int, log: TimerLog) -> NewAppend | Rejected:
+    """The append that moves the start of the queue, or an error if it is already there."""
+    start = log.mark(FROM_MARK)
+    if start is not None and start.position >= time_us:
+        return NotFound("the queue of timers has no stale marks before that time")
+    return NewAppend(Append((), (Mark(FROM_MARK, time_us, 0),)), ())
