@@ -39,12 +39,18 @@ from allsource.client import Client
 from allsource.client.arguments import Consistency
 from allsource.client.client import PAGE_EVENTS, limits_of
 from allsource.cluster.protocol.handshake_frames import WireLimits
-from allsource.cluster.protocol.requests import AppendResult
+from allsource.cluster.protocol.requests import AppendedStream, AppendResult
 from allsource.config import compat
+from allsource.node.http import json_bodies
+from allsource.node.http.appends import condition_of, timer_of
 from allsource.node.http.rawjson import in_utf8
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
+from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import tag_of
+from allsource.storage.model.timers import Timer
 
 _TYPE = "Event"
 
@@ -55,6 +61,10 @@ Examples:
   allsource append order-1 '{"total": 42}' --type OrderPlaced
   jq .order message.json | allsource append order-1 --type OrderPlaced
   allsource append order-1 --lines < events.jsonl
+  allsource append order-1 '{}' --type OrderPaid --label customer:7 --cancel-timer payment
+  allsource append 'ada-{users}' '{}' --label mail:ada --fail-if '{"query": [{"labels": ["mail:ada"]}]}'
+  allsource append order-2 --no-event \\
+    --timer '{"name": "payment", "delay_ms": 900000, "event": {"type": "PaymentTimedOut", "data": {}}}'
 """
 EVENTS_MAX = 100_000
 """The highest value of `limits.append_events_max`."""
@@ -81,6 +91,32 @@ _USE_IMPORT = "use `allsource import` for many events"
     is_flag=True,
     help='Append one event per line: {"type": ..., "data": ..., "metadata"?, "id"?}.',
 )
+@click.option("--label", "labels", multiple=True, help="Give the events this label; repeatable.")
+@click.option(
+    "--fail-if",
+    metavar="JSON",
+    help="Fail if an event under the stream's {tag} matches:"
+    ' {"query": [{"labels"?, "types"?}, ...], "after"?}.',
+)
+@click.option(
+    "--check",
+    "checks",
+    nargs=2,
+    multiple=True,
+    metavar="STREAM VERSION",
+    help="Fail unless this other stream of the partition has the expected version; repeatable.",
+)
+@click.option(
+    "--timer",
+    "timers",
+    multiple=True,
+    metavar="JSON",
+    help='Set a timer: {"name", "due" or "delay_ms", "event", "labels"?}; repeatable.',
+)
+@click.option(
+    "--cancel-timer", "cancel_timers", multiple=True, metavar="NAME", help="Cancel a timer; repeatable."
+)
+@click.option("--no-event", is_flag=True, help="Only set or cancel timers.")
 @json_option()
 def append(
     target: Target,
@@ -93,14 +129,27 @@ def append(
     expected: str | None,
     binary: bool,
     lines: bool,
+    labels: tuple[str, ...],
+    fail_if: str | None,
+    checks: tuple[tuple[str, str], ...],
+    timers: tuple[str, ...],
+    cancel_timers: tuple[str, ...],
+    no_event: bool,
     as_json: bool,
 ) -> int:
     """Append an event to STREAM.
 
     DATA is one JSON value, stored exactly as written. A string needs its quotes: '"text"'. If DATA is `-`,
     or is omitted while input is piped in, it is read from standard input and may span several lines.
+
+    The append is atomic with its checks and timers. --fail-if and --timer take the JSON of the HTTP API.
     """
-    if lines and (binary or metadata is not None or id_ is not None or type_ != _TYPE):
+    describes_event = binary or metadata is not None or id_ is not None or type_ != _TYPE
+    if no_event and (describes_event or lines or labels or data is not None):
+        raise click.UsageError("--no-event cannot be combined with DATA or with the options of an event")
+    if no_event and not (timers or cancel_timers):
+        raise click.UsageError("--no-event needs --timer or --cancel-timer")
+    if lines and describes_event:
         raise click.UsageError("--lines cannot be combined with --type, --metadata, --id or --binary")
     if expected is not None:
         if expected_version != "any":
@@ -110,19 +159,32 @@ def append(
     if data is None and type_ != _TYPE and not binary and nothing_is_piped_in():
         deprecated("append_without_data")
         data = "null"
-    raw = given_data(data, target)
-    if lines:
-        events = events_of_lines(raw)
+    condition = None if fail_if is None else _condition(fail_if)
+    new_timers = [_timer(text) for text in timers]
+    if no_event:
+        events = []
+    elif lines:
+        events = events_of_lines(given_data(data, target))
     else:
+        raw = given_data(data, target)
         extra = metadata_of(metadata)
         chosen = new_event_id() if id_ is None else id_.bytes
         body = raw if binary else data_of(raw)
         events = [NewEvent(type_, body, extra, BINARY if binary else JSON, chosen)]
-    result = run_loop(_append(target, stream, events, _expected(expected_version)))
+    own = StreamAppend(
+        stream,
+        events,
+        _expected(expected_version),
+        labels=labels,
+        timers=new_timers,
+        cancel_timers=cancel_timers,
+    )
+    others = [StreamAppend(other, [], _checked(version)) for other, version in checks]
+    result = run_loop(_append(target, [own, *others], condition))
     if as_json:
-        echo_json(_appended(result))
+        echo_json(_appended(stream, result))
     else:
-        say(_appended_line(result))
+        say(_appended_line(result) if events else f"{stream}: timers updated, partition {result.partition}")
     if (tag := tag_of(stream)) and (second := tag_of(" " + stream.partition("}")[2])):
         note(f"note: only the first pair of braces is a tag, so the tag is {tag!r} and not {second!r}")
     return 0
@@ -133,17 +195,39 @@ def _expected(text: str) -> str | int:
     return int(text) if is_version else text
 
 
-async def _append(
-    target: Target, stream: str, events: list[NewEvent], expected_version: str | int
-) -> AppendResult:
+def _checked(version: str) -> str | int:
+    if version == "any":
+        raise click.UsageError("--check needs no_stream, exists or a version; `any` would check nothing")
+    return _expected(version)
+
+
+def _condition(text: str) -> Condition:
+    try:
+        return condition_of(json_bodies.one_condition(os.fsencode(text)), "")
+    except InvalidRequest as error:
+        raise _in_option("--fail-if", error) from None
+
+
+def _timer(text: str) -> Timer:
+    try:  # the cluster's own limit applies when the append is sent
+        return timer_of(json_bodies.one_timer(os.fsencode(text)), "", NUMBER_MAX)
+    except InvalidRequest as error:
+        raise _in_option("--timer", error) from None
+
+
+def _in_option(option: str, error: InvalidRequest) -> InvalidRequest:
+    return InvalidRequest(f"{option}: {error.message.replace('the body', 'the value', 1)}")
+
+
+async def _append(target: Target, appends: list[StreamAppend], fail_if: Condition | None) -> AppendResult:
     async with target.connect() as client:
-        return await client.append(stream, events, expected_version)
+        return await client.append_many(appends, fail_if=fail_if)
 
 
-def _appended(result: AppendResult) -> dict[str, Any]:
-    (stream,) = result.streams
+def _appended(stream: str, result: AppendResult) -> dict[str, Any]:
+    (appended,) = result.streams or [AppendedStream(stream, 0, 0)]
     return {
-        **stream._asdict(),
+        **appended._asdict(),
         "partition": result.partition,
         "first_position": result.first_position,
         "last_position": result.last_position,

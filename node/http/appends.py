@@ -2,18 +2,24 @@
 
 ::
 
-    body   = {"expected_version"?: expected, "events": [event, ...]}            one stream, in the path
-    body   = {"streams"?: [{"stream", "expected_version"?, "events"}, ...],     several, atomically
+    body   = {part, "fail_if"?: condition}                                      one stream, in the path
+    body   = {"streams"?: [{"stream", part}, ...], "fail_if"?: condition,       several, atomically
               "expected_tag"?: number, "marks"?: [mark, ...], "partition"?: number}
+    part   = "expected_version"?: expected, "events"?: [event, ...], "labels"?: [str, ...],
+             "timers"?: [timer, ...], "cancel_timers"?: [str, ...]
+    timer  = {"name": str, "due": time | "delay_ms": number, "event": event, "labels"?: [str, ...]}
+    condition = {"query": [{"labels"?: [str, ...], "types"?: [str, ...]}, ...], "after"?: number}
     mark   = {"name": str, "position": number, "generation"?: number}
     event  = {"id"?: UUID, "type": str, "data": value, "metadata"?: value,
               "encoding"?: "json" | "base64", "metadata_encoding"?: "json" | "base64"}
 
 `expected_version` defaults to "any". Without an `id` the node generates one, so retries are idempotent only
 with ids. In a JSON body, `data` is any JSON value and is stored byte for byte. In a msgpack body it is bin:
-binary data, or JSON text with `"encoding": "json"`. Marks without streams need `partition`.
+binary data, or JSON text with `"encoding": "json"`. Marks without streams need `partition`. A part without
+events only checks its stream, or sets and cancels timers.
 
-`json_bodies` and `msgpack_bodies` decode their formats into the same drafts, which this module takes.
+`json_bodies` and `msgpack_bodies` decode their formats into the same drafts, which this module turns
+into the arguments of the Python call.
 """
 
 from __future__ import annotations
@@ -21,38 +27,62 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from datetime import datetime, timedelta
+from typing import Annotated, Any, NamedTuple, TypeVar
 from uuid import UUID
+
+import msgspec
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
+from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import (
+    STREAMS_MAX,
     AppendPart,
-    check_expected_tag,
-    check_marks,
     partition_of_append,
     too_many_bytes,
 )
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
-from allsource.storage.model.chunks import pack_chunks, unpack_chunks
+from allsource.storage.model.chunks import PackedEvent, pack_chunks, unpack_chunks
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import (
     BINARY,
     JSON,
     SAME_ID,
+    NewEvent,
     check_event_type,
     event_too_large,
     new_event_id,
     too_many_events,
 )
-from allsource.storage.model.expected import ANY, parse_expected
+from allsource.storage.model.expected import ANY, Expectation, parse_expected
 from allsource.storage.model.json_text import compacted
-from allsource.storage.model.partition import DELETIONS, POLICY_STREAM, check_own_stream, check_stream_id
+from allsource.storage.model.labels import LABELS_MAX, MATCH_TYPES_MAX, Condition, Match, labels_of
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.partition import (
+    DELETIONS,
+    POLICY_STREAM,
+    check_name,
+    check_own_stream,
+    check_stream_id,
+)
+from allsource.storage.model.queries import append_request
+from allsource.storage.model.timers import TIMERS_MAX, Timer, cancellations_of
 
 UUID_FORM = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
-NO_PARTITION = -1
+DELAY_MS_MAX = 1000 * 365 * 86_400_000
+"""A thousand years, so that the due time has an RFC 3339 form."""
+
+PARTS_MAX = 2 * STREAMS_MAX
+"""The most items of `streams`: those that are written, and those that are only checked."""
+NAMES_MAX = {"labels": LABELS_MAX, "types": MATCH_TYPES_MAX, "cancel_timers": TIMERS_MAX}
+"""The keys whose values are lists of strings, with their greatest lengths."""
+
+_T = TypeVar("_T")
+_E = TypeVar("_E", bound=InvalidRequest)
+_Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
 class Content(NamedTuple):
@@ -71,12 +101,32 @@ class EventDraft(NamedTuple):
     id: Any
 
 
+class TimerDraft(NamedTuple):
+    """A decoded timer. Only the presence of `name` and `event` has been checked."""
+
+    name: Any
+    event: EventDraft
+    due: Any = msgspec.UNSET
+    delay_ms: Any = msgspec.UNSET
+    labels: Sequence[Any] = ()
+
+
+class ConditionDraft(NamedTuple):
+    """A decoded `fail_if`."""
+
+    query: Sequence[Mapping[str, Sequence[Any]]]
+    after: Any = None
+
+
 class StreamDraft(NamedTuple):
     """What a body appends to one stream. `stream` is None if the URL names it."""
 
     stream: Any = None
     expected_version: Any = "any"
     events: Sequence[EventDraft] = ()
+    labels: Sequence[Any] = ()
+    timers: Sequence[TimerDraft] = ()
+    cancel_timers: Sequence[Any] = ()
 
 
 class AppendDraft(NamedTuple):
@@ -86,6 +136,7 @@ class AppendDraft(NamedTuple):
     expected_tag: Any = None
     marks: Sequence[Mapping[str, Any]] = ()
     partition: Any = None
+    fail_if: ConditionDraft | None = None
 
 
 def event_draft(
@@ -127,22 +178,25 @@ def request_of(
     """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`."""
     if stream is not None:
         _check_reserved(stream, parse_expected(draft.streams[0].expected_version), limits)
-        parts = [_part(stream, draft.streams[0], "", limits)]
+        appends = [_append(stream, draft.streams[0], "", limits)]
     elif draft.streams or draft.marks:
-        parts = [_named_part(part, f"streams[{i}]", limits) for i, part in enumerate(draft.streams)]
+        appends = [_named_append(part, f"streams[{i}]", limits) for i, part in enumerate(draft.streams)]
     else:
         raise InvalidRequest("streams: must be a list of at least one, unless there are marks")
-    marks = tuple([Mark(mark["name"], mark["position"], mark.get("generation", 0)) for mark in draft.marks])
-    check_marks(marks)
-    expected_tag = _number(draft.expected_tag, "expected_tag", ANY)
-    request = AppendRequest(
-        tuple(parts), expected_tag, marks, _number(draft.partition, "partition", NO_PARTITION)
+    if not draft.marks and not any(part.events or part.timers or part.cancel_timers for part in appends):
+        where = "" if stream is not None else "streams[0]."
+        raise _no_events(draft.streams[0], where, "the append sets or cancels timers")
+    marks = [Mark(mark["name"], mark["position"], mark.get("generation", 0)) for mark in draft.marks]
+    expected_tag = _number(draft.expected_tag, "expected_tag")
+    fail_if = None if draft.fail_if is None else condition_of(draft.fail_if, "fail_if.")
+    request = append_request(
+        "streams", appends, expected_tag, marks or (), fail_if, compress=False, part_of=_part
     )
-    if request.expected_tag != ANY:
-        check_expected_tag(request)
+    if (partition := _number(draft.partition, "partition")) is not None:
+        request = request._replace(partition=partition)
     partition_of_append(request, partitions)
     _check_count(sum(len(part.events) for part in draft.streams), limits)
-    size = sum(part.size for part in parts)
+    size = sum(part.size for part in request.parts)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
     return request
@@ -170,22 +224,37 @@ def _check_reserved(stream: str, expected: int, limits: Limits) -> None:
         check_own_stream(stream, expected)
 
 
-def _number(value: Any, key: str, default: int) -> int:
-    if value is None:
-        return default
-    if type(value) is not int or not 0 <= value <= NUMBER_MAX:
+def _number(value: Any, key: str) -> int | None:
+    if value is not None and (type(value) is not int or not 0 <= value <= NUMBER_MAX):
         raise InvalidRequest(f"{key}: must be a non-negative integer, not {describe_value(value)}")
     return value
 
 
-def _named_part(draft: StreamDraft, where: str, limits: Limits) -> AppendPart:
-    expected = parse_expected(draft.expected_version)
+def _at(where: str, call: Callable[..., _T], *arguments: Any) -> _T:
+    """Call a function of the model, and prefix its error with the location in the body."""
     try:
-        check_stream_id(draft.stream)
-        _check_reserved(draft.stream, expected, limits)
+        return call(*arguments)
     except InvalidRequest as error:
-        raise InvalidRequest(f"{where}.stream: {error.message}") from error
-    return _part(draft.stream, draft, f"{where}.", limits)
+        raise located(where, error) from error
+
+
+def _named_append(draft: StreamDraft, where: str, limits: Limits) -> StreamAppend:
+    expected = parse_expected(draft.expected_version)
+    _at(f"{where}.stream", check_stream_id, draft.stream)
+    _at(f"{where}.stream", _check_reserved, draft.stream, expected, limits)
+    if expected == ANY and not (draft.events or draft.timers or draft.cancel_timers):
+        raise _no_events(
+            draft, f"{where}.", "the stream has an expected_version to check, or changes timers"
+        )
+    return _append(draft.stream, draft, f"{where}.", limits)
+
+
+def _no_events(draft: StreamDraft, where: str, unless: str) -> InvalidRequest:
+    if draft.events == ():  # the default; a decoded value is a list
+        return InvalidRequest(
+            f"{where[:-1] or 'the body'}: 'events' is missing; it is required unless {unless}"
+        )
+    return InvalidRequest(f"{where}events: must be a list of at least one, unless {unless}")
 
 
 def _check_count(count: int, limits: Limits) -> None:
@@ -193,18 +262,69 @@ def _check_count(count: int, limits: Limits) -> None:
         raise too_many_events(limits.append_events_max, count)
 
 
-def _part(stream: str, draft: StreamDraft, where: str, limits: Limits) -> AppendPart:
-    expected = parse_expected(draft.expected_version)
-    if not draft.events:
-        raise InvalidRequest(f"{where}events: must be a list of at least one")
+def _append(stream: str, draft: StreamDraft, where: str, limits: Limits) -> StreamAppend:
     _check_count(len(draft.events), limits)
-    packed = [_event(event, f"{where}events[{i}]", limits) for i, event in enumerate(draft.events)]
-    if len({event[0] for event in packed}) != len(packed):
+    bytes_max = limits.event_bytes_max
+    events: Any = [_event(event, f"{where}events[{i}]", bytes_max) for i, event in enumerate(draft.events)]
+    if len({event[0] for event in events}) != len(events):
         raise InvalidRequest(f"{where}events: {SAME_ID}")
-    return AppendPart(stream, expected, pack_chunks(packed, compress=False))
+    if not (draft.labels or draft.timers or draft.cancel_timers):
+        return new_tuple(StreamAppend, (stream, events, draft.expected_version))
+    if draft.labels and not events:
+        raise InvalidRequest(f"{where}labels: there are no events to label; a timer has its own labels")
+    _at(f"{where}cancel_timers", cancellations_of, stream, draft.cancel_timers)
+    return StreamAppend(
+        stream,
+        events,
+        draft.expected_version,
+        labels=_at(f"{where}labels", labels_of, "labels", draft.labels),
+        timers=[timer_of(timer, f"{where}timers[{i}].", bytes_max) for i, timer in enumerate(draft.timers)],
+        cancel_timers=draft.cancel_timers,
+    )
 
 
-def _event(draft: EventDraft, where: str, limits: Limits) -> tuple[bytes, str, bytes, bytes, int]:
+def _part(stream: str, events: list[PackedEvent], expected: Expectation, *, compress: bool) -> AppendPart:
+    return AppendPart(stream, parse_expected(expected), pack_chunks(events, compress=compress))
+
+
+def timer_of(draft: TimerDraft, where: str, event_bytes_max: int) -> Timer:
+    """The validated timer. `where` begins the location of each error."""
+    _at(f"{where}name", check_name, draft.name, "a timer's name")
+    event = new_tuple(NewEvent, _event(draft.event, f"{where}event", event_bytes_max))
+    labels = _at(f"{where}labels", labels_of, "labels", draft.labels)
+    return Timer(draft.name, _due(draft, where), event, labels)
+
+
+def _due(draft: TimerDraft, where: str) -> datetime | timedelta:
+    if (draft.due is msgspec.UNSET) == (draft.delay_ms is msgspec.UNSET):
+        raise InvalidRequest(f"{where}due: a timer must have either 'due' or 'delay_ms'")
+    if draft.due is msgspec.UNSET:
+        if type(draft.delay_ms) is not int or not 0 <= draft.delay_ms <= DELAY_MS_MAX:
+            raise InvalidRequest(
+                f"{where}delay_ms: must be an integer from 0 to {DELAY_MS_MAX}, not"
+                f" {describe_value(draft.delay_ms)}"
+            )
+        return timedelta(milliseconds=draft.delay_ms)
+    try:
+        due: datetime = msgspec.convert(draft.due, _Moment)
+    except (msgspec.ValidationError, UnicodeError):
+        raise InvalidRequest(
+            f"{where}due: must be a time with a zone, like 2026-01-31T12:00:00Z (RFC 3339), not"
+            f" {describe_value(draft.due)}"
+        ) from None
+    return due
+
+
+def condition_of(draft: ConditionDraft, where: str) -> Condition:
+    """The same for a condition."""
+    query = []
+    for i, item in enumerate(draft.query):
+        labels = _at(f"{where}query[{i}].labels", labels_of, "labels", item.get("labels"))
+        query.append(_at(f"{where}query[{i}].types", Match, labels, item.get("types", ())))
+    return Condition(query, _number(draft.after, f"{where}after"))
+
+
+def _event(draft: EventDraft, where: str, bytes_max: int) -> PackedEvent:
     """One event as a chunk holds it (see `storage.model.chunks`)."""
     try:
         check_event_type(draft.type)
@@ -212,8 +332,8 @@ def _event(draft: EventDraft, where: str, limits: Limits) -> tuple[bytes, str, b
         raise InvalidRequest(f"{where}.type: {error.message}") from error
     data, encoding = draft.data
     metadata = b"" if draft.metadata is None else draft.metadata.raw
-    if len(data) + len(metadata) > limits.event_bytes_max:
-        raise located(where, event_too_large(limits.event_bytes_max, len(data) + len(metadata)))
+    if len(data) + len(metadata) > bytes_max:
+        raise located(where, event_too_large(bytes_max, len(data) + len(metadata)))
     return _event_id(draft.id, where), draft.type, data, metadata, encoding
 
 
@@ -227,6 +347,11 @@ def _event_id(value: Any, where: str) -> bytes:
     raise InvalidRequest(f"{where}.id: an id is a UUID like 0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c")
 
 
-def located(where: str, error: TooLarge) -> TooLarge:
+def located(where: str, error: _E) -> _E:
     """The same error, prefixed with its location in the body."""
-    return TooLarge(f"{where}: {error.message}", **error.details)
+    return type(error)(f"{where}: {error.message}", **error.details)
+
+
+def too_many(where: str, most: int, count: int | None = None) -> TooLarge:
+    """The error for a list that is too long."""
+    return TooLarge(f"{where}: must have at most {most} items", limit=most, actual=count)

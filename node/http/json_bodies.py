@@ -10,21 +10,31 @@ from msgspec import UNSET, Raw, UnsetType
 
 from allsource.node.http import rawjson, schemas
 from allsource.node.http.appends import (
+    DELAY_MS_MAX,
+    NAMES_MAX,
+    PARTS_MAX,
     AppendDraft,
+    ConditionDraft,
     Content,
     EventDraft,
     StreamDraft,
+    TimerDraft,
     content_encoding,
     event_draft,
     from_base64,
+    too_many,
 )
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
+from allsource.storage.model.labels import MATCHES_MAX
+from allsource.storage.model.timers import TIMERS_MAX
 
 _SHORT = 1024
 """The size limit of an id, type, stream name or similar value as written. A character may be a six-byte
 escape."""
+
+_strings = msgspec.json.Decoder(list[str]).decode
 
 
 def _raw_value_schema(text: str, schema: schemas.Schema | None = None) -> msgspec.Meta:
@@ -80,6 +90,42 @@ _Partition = Annotated[
         "The partition of the marks. Required if there are no streams.", schemas.OPTIONAL_COUNT
     ),
 ]
+_Labels = Annotated[
+    Raw,
+    _raw_value_schema("Indexed strings that the events get, each 1 to 128 bytes of UTF-8.", schemas.LABELS),
+]
+_Cancelled = Annotated[
+    Raw,
+    _raw_value_schema(
+        "The names of the stream's timers to cancel. One that has fired is `timer_fired`.",
+        {"type": "array", "items": schemas.NAME, "maxItems": TIMERS_MAX},
+    ),
+]
+_TimerName = Annotated[
+    Raw, _raw_value_schema("Replaces the stream's pending timer with this name, if any.", schemas.NAME)
+]
+_Due = Annotated[Raw, _raw_value_schema("When the timer is due (RFC 3339).", schemas.MOMENT)]
+_Delay = Annotated[
+    Raw,
+    _raw_value_schema(
+        "In place of `due`: milliseconds from this append.", {**schemas.COUNT, "maximum": DELAY_MS_MAX}
+    ),
+]
+_AllLabels = Annotated[Raw, _raw_value_schema("An event must have all of these labels.", schemas.LABELS)]
+_AnyType = Annotated[
+    Raw,
+    _raw_value_schema(
+        "An event must have one of these types, if there are any.",
+        {"type": "array", "items": schemas.EVENT_TYPE, "maxItems": NAMES_MAX["types"]},
+    ),
+]
+_After = Annotated[
+    Raw,
+    _raw_value_schema(
+        "The `last_number` of the read on which the decision was based. Without it, any match fails.",
+        schemas.OPTIONAL_COUNT,
+    ),
+]
 
 
 class NewEvent(rawjson.Item):
@@ -93,22 +139,62 @@ class NewEvent(rawjson.Item):
     metadata_encoding: _Encoding | UnsetType = UNSET
 
 
-_NewEvents = Annotated[list[NewEvent], msgspec.Meta(extra_json_schema={"minItems": 1})]
+class TimerEvent(NewEvent):
+    """The event that a timer appends."""
+
+    def __post_init__(self) -> None:
+        """It does not count as an event of this append."""
+
+
+class NewTimer(rawjson.Option):
+    """A timer, which appends its event to the stream when it is due. It has either `due` or `delay_ms`."""
+
+    name: _TimerName
+    event: TimerEvent
+    due: _Due | UnsetType = UNSET
+    delay_ms: _Delay | UnsetType = UNSET
+    labels: _Labels | UnsetType = UNSET
+
+
+class Match(rawjson.Option):
+    """An item of a query. An empty one matches every event."""
+
+    labels: _AllLabels | UnsetType = UNSET
+    types: _AnyType | UnsetType = UNSET
+
+
+class Condition(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """The append fails with `condition_failed` if an event under its `{tag}` matches any item of `query`,
+    and has a tag number above `after`. An empty query matches every event."""
+
+    query: Annotated[list[Match], msgspec.Meta(extra_json_schema={"maxItems": MATCHES_MAX})]
+    after: _After | UnsetType = UNSET
+
+
+_NewTimers = Annotated[list[NewTimer], msgspec.Meta(extra_json_schema={"maxItems": TIMERS_MAX})]
 
 
 class AppendToStream(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """An atomic append to the stream in the path."""
+    """An atomic append to the stream in the path. It needs an event, unless it sets or cancels timers."""
 
-    events: _NewEvents
+    events: list[NewEvent] | UnsetType = UNSET
     expected_version: _Expected | UnsetType = UNSET
+    labels: _Labels | UnsetType = UNSET
+    fail_if: Condition | UnsetType = UNSET
+    timers: _NewTimers | UnsetType = UNSET
+    cancel_timers: _Cancelled | UnsetType = UNSET
 
 
 class StreamAppend(rawjson.Item):
-    """What is appended to one of several streams."""
+    """What is appended to one of several streams. Without events, it only checks `expected_version`, or
+    sets and cancels timers."""
 
     stream: _Stream
-    events: _NewEvents
+    events: list[NewEvent] | UnsetType = UNSET
     expected_version: _Expected | UnsetType = UNSET
+    labels: _Labels | UnsetType = UNSET
+    timers: _NewTimers | UnsetType = UNSET
+    cancel_timers: _Cancelled | UnsetType = UNSET
 
 
 class MarkMove(rawjson.Item):
@@ -126,27 +212,64 @@ class Append(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     expected_tag: _ExpectedTag | UnsetType = UNSET
     marks: list[MarkMove] | UnsetType = UNSET
     partition: _Partition | UnsetType = UNSET
+    fail_if: Condition | UnsetType = UNSET
 
 
 def one_stream(body: bytes, events_max: int) -> AppendDraft:
     """The body of an append to one stream."""
-    return AppendDraft([_stream(rawjson.decode(body, AppendToStream, events_max), "")])
+    fields = rawjson.decode(body, AppendToStream, events_max)
+    fail_if = _condition(fields.pop("fail_if"), "fail_if.") if "fail_if" in fields else None
+    return AppendDraft([_stream(fields, "")], fail_if=fail_if)
 
 
 def several_streams(body: bytes, events_max: int) -> AppendDraft:
     """The body of an append to several streams."""
-    # Streams are counted too, and each has an event.
-    fields = _parsed(rawjson.decode(body, Append, 2 * events_max + MARKS_MAX), "")
-    fields["streams"] = [
-        _stream(part, f"streams[{i}].") for i, part in enumerate(fields.get("streams", ()))
-    ]
+    fields = _parsed(rawjson.decode(body, Append, events_max + PARTS_MAX + MARKS_MAX), "")
+    fields["streams"] = _streams(fields.get("streams", []))
     fields["marks"] = [_parsed(mark, f"marks[{i}].") for i, mark in enumerate(fields.get("marks", ()))]
+    if "fail_if" in fields:
+        fields["fail_if"] = _condition(fields["fail_if"], "fail_if.")
     return AppendDraft(**fields)
 
 
+def one_timer(text: bytes) -> TimerDraft:
+    """An item of `timers` by itself, as the command line takes it."""
+    return _timer(rawjson.decode(text, NewTimer, 0), "")
+
+
+def one_condition(text: bytes) -> ConditionDraft:
+    """The same for the value of `fail_if`."""
+    return _condition(rawjson.decode(text, Condition, 0), "")
+
+
+def _streams(parts: list[dict[str, Any]]) -> list[StreamDraft]:
+    if len(parts) > PARTS_MAX:
+        raise too_many("streams", PARTS_MAX, len(parts))
+    drafts, cancelled = [], 0
+    for i, part in enumerate(parts):
+        drafts.append(_stream(part, f"streams[{i}]."))
+        if (cancelled := cancelled + len(drafts[-1].cancel_timers)) > TIMERS_MAX:
+            raise too_many("cancel_timers", TIMERS_MAX, cancelled)
+    return drafts
+
+
 def _stream(fields: dict[str, Any], where: str) -> StreamDraft:
-    fields["events"] = [_event(event, f"{where}events[{i}].") for i, event in enumerate(fields["events"])]
+    for key, read in (("events", _event), ("timers", _timer)):
+        if key in fields:
+            fields[key] = [read(item, f"{where}{key}[{i}].") for i, item in enumerate(fields[key])]
     return StreamDraft(**_parsed(fields, where))
+
+
+def _timer(fields: dict[str, Any], where: str) -> TimerDraft:
+    fields["event"] = _event(fields["event"], f"{where}event.")
+    return TimerDraft(**_parsed(fields, where))
+
+
+def _condition(fields: dict[str, Any], where: str) -> ConditionDraft:
+    if len(fields["query"]) > MATCHES_MAX:
+        raise too_many(f"{where}query", MATCHES_MAX, len(fields["query"]))
+    fields["query"] = [_parsed(item, f"{where}query[{i}].") for i, item in enumerate(fields["query"])]
+    return ConditionDraft(**_parsed(fields, where))
 
 
 def _event(fields: dict[str, Any], where: str) -> EventDraft:
@@ -177,10 +300,25 @@ def base64_content(raw: bytes, where: str) -> Content:
 
 
 def _parsed(fields: dict[str, Any], where: str) -> dict[str, Any]:
-    """Replace the text of each short value with that value. Lists, data and metadata stay as they are."""
+    """Replace the text of each short value or list of names with that value. Others stay as they are."""
     for key, raw in fields.items():
         if type(raw) is bytes and key not in ("data", "metadata"):
-            if len(raw) > _SHORT or raw[:1] in (b"[", b"{"):
+            if key in NAMES_MAX:
+                fields[key] = _names(raw, f"{where}{key}", NAMES_MAX[key])
+            elif len(raw) > _SHORT or raw[:1] in (b"[", b"{"):
                 raise InvalidRequest(f"{where}{key}: must be a short string or number")
-            fields[key] = json.loads(raw)
+            else:
+                fields[key] = json.loads(raw)
     return fields
+
+
+def _names(raw: bytes, where: str, most: int) -> list[str]:
+    if len(raw) > most * _SHORT:  # before decoding, which allocates for every string
+        raise too_many(where, most)
+    try:
+        names = _strings(raw)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"{where}: must be a list of strings in valid Unicode") from error
+    if len(names) > most:
+        raise too_many(where, most, len(names))
+    return names

@@ -13,26 +13,35 @@ import msgpack
 
 from allsource.node.http import rawjson
 from allsource.node.http.appends import (
+    NAMES_MAX,
+    PARTS_MAX,
     AppendDraft,
+    ConditionDraft,
     Content,
     EventDraft,
     StreamDraft,
+    TimerDraft,
     event_draft,
     from_base64,
     located,
+    too_many,
 )
 from allsource.storage.model.append import MARKS_MAX, too_many_marks
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, event_too_large, too_many_events
 from allsource.storage.model.json_text import json_of
+from allsource.storage.model.labels import MATCHES_MAX
+from allsource.storage.model.timers import TIMERS_MAX
 
 
 def one_stream(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
     """The body of an append to one stream. With `value_bytes_max`, data and metadata may be msgpack values
     of up to that size, which are stored as JSON."""
     reader = _BodyReader(body, events_max, value_bytes_max)
-    fields = {"expected_version": reader.scalar, "events": reader.events}
-    return AppendDraft([StreamDraft(**reader.whole(lambda: reader.fields(fields, "")))])
+    known = reader.stream_keys(fail_if=reader.condition)
+    fields = reader.whole(lambda: reader.fields(known, ""))
+    fail_if = fields.pop("fail_if", None)
+    return AppendDraft([StreamDraft(**fields)], fail_if=fail_if)
 
 
 def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
@@ -43,6 +52,7 @@ def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> A
         "expected_tag": reader.scalar,
         "marks": reader.marks,
         "partition": reader.scalar,
+        "fail_if": reader.condition,
     }
     return AppendDraft(**reader.whole(lambda: reader.fields(known, "")))
 
@@ -60,6 +70,7 @@ class _BodyReader:
         self._unpacker.feed(body)
         self._events_max = events_max
         self._events_left = events_max
+        self._timer_counts = {"timers": 0, "cancel_timers": 0}
 
     def whole(self, read: Callable[[], Any]) -> Any:
         """Call `read`, and raise `InvalidRequest` unless it consumes the whole body."""
@@ -110,24 +121,62 @@ class _BodyReader:
             raise located(where, event_too_large(self._value_bytes_max, size))
         return msgpack.unpackb(self._body[start : start + size], max_ext_len=0)
 
-    def items(self, read: _Read, where: str) -> list[Any]:
-        """A list in which each item is an event or contains one."""
+    def items(self, read: _Read, where: str, most: int) -> list[Any]:
+        """A list of up to `most` maps."""
         claimed = self.length(where)
-        if claimed > self._events_left:
-            asked = self._events_max - self._events_left + claimed
-            raise located(where, too_many_events(self._events_max, asked))
+        if claimed > most:
+            raise too_many(where, most, claimed)
         return [read(f"{where}[{i}].") for i in range(claimed)]
+
+    def names(self, where: str) -> list[Any]:
+        """A list under one of the keys in `NAMES_MAX`."""
+        claimed, most = self.length(where), NAMES_MAX[where.rpartition(".")[2]]
+        if claimed > most:
+            raise too_many(where, most, claimed)
+        return [self.scalar(f"{where}[{i}]") for i in range(claimed)]
 
     def length(self, where: str) -> int:
         """The declared length of a list."""
         if not self._next_is(0x90, 0x9F, 0xDC, 0xDD):
-            raise InvalidRequest(f"{where}: must be a list of at least one")
+            raise InvalidRequest(f"{where}: must be a list")
         claimed: int = self._unpacker.read_array_header()
         return claimed
 
+    def stream_keys(self, **others: _Read) -> dict[str, _Read]:
+        """The keys that say what happens to one stream, and `others`."""
+        return {
+            "expected_version": self.scalar,
+            "events": self.events,
+            "labels": self.names,
+            "timers": self.timers,
+            "cancel_timers": lambda where: self._counted("cancel_timers", self.names(where)),
+            **others,
+        }
+
     def streams(self, where: str) -> list[StreamDraft]:
-        known = {"stream": self.scalar, "expected_version": self.scalar, "events": self.events}
-        return self.items(lambda place: StreamDraft(**self.fields(known, place)), where)
+        known = self.stream_keys(stream=self.scalar)
+        return self.items(lambda place: StreamDraft(**self.fields(known, place)), where, PARTS_MAX)
+
+    def timers(self, where: str) -> list[TimerDraft]:
+        known: dict[str, _Read] = dict.fromkeys(("name", "due", "delay_ms"), self.scalar)
+        known |= {"labels": self.names, "event": lambda place: self.event(f"{place}.")}
+        timers = self.items(lambda place: self.fields(known, place, "name", "event"), where, TIMERS_MAX)
+        return self._counted("timers", [TimerDraft(**fields) for fields in timers])
+
+    def _counted(self, key: str, timers: list[Any]) -> list[Any]:
+        """The limit on timers applies to all streams together."""
+        self._timer_counts[key] += len(timers)
+        if self._timer_counts[key] > TIMERS_MAX:
+            raise too_many(key, TIMERS_MAX, self._timer_counts[key])
+        return timers
+
+    def condition(self, where: str) -> ConditionDraft:
+        known = {"query": self.query, "after": self.scalar}
+        return ConditionDraft(**self.fields(known, f"{where}.", "query"))
+
+    def query(self, where: str) -> list[dict[str, Any]]:
+        known = dict.fromkeys(("labels", "types"), self.names)
+        return self.items(lambda place: self.fields(known, place), where, MATCHES_MAX)
 
     def marks(self, where: str) -> list[dict[str, Any]]:
         claimed = self.length(where)
@@ -137,9 +186,11 @@ class _BodyReader:
         return [self.fields(known, f"{where}[{i}].", "name", "position") for i in range(claimed)]
 
     def events(self, where: str) -> list[EventDraft]:
-        drafts = self.items(self.event, where)
-        self._events_left -= len(drafts)
-        return drafts
+        claimed = self.length(where)
+        self._events_left -= claimed
+        if self._events_left < 0:
+            raise located(where, too_many_events(self._events_max, self._events_max - self._events_left))
+        return [self.event(f"{where}[{i}].") for i in range(claimed)]
 
     def event(self, where: str) -> EventDraft:
         names = ("id", "type", "data", "metadata", "encoding", "metadata_encoding")

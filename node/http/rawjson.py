@@ -31,7 +31,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import too_many_events
 from allsource.storage.model.json_text import check_utf8
 
@@ -43,6 +43,9 @@ SURROGATES_MAX = 10_000
 """The limit on surrogate escapes in a text that has a lone one. Each takes a microsecond."""
 
 OPEN_KEYS_MAX = 100
+
+OPTIONS_MAX = 2048
+"""The most `Option` objects in a body. The limits of an append are lower."""
 
 WHITE_SPACE = b" \t\r\n"
 
@@ -71,6 +74,10 @@ class _ItemBudget(threading.local):
 
     left = 0
     limit = 0
+    options_left = 0
+
+    def refill(self) -> None:
+        self.left, self.options_left = self.limit, OPTIONS_MAX
 
 
 _item_budget = _ItemBudget()
@@ -84,6 +91,17 @@ class Item(msgspec.Struct, forbid_unknown_fields=True, gc=False):
         _item_budget.left -= 1
         if _item_budget.left < 0:
             raise too_many_events(_item_budget.limit, _item_budget.limit + 1)
+
+
+class Option(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """Like an `Item`, for the objects that do not count as events."""
+
+    def __post_init__(self) -> None:
+        _item_budget.options_left -= 1
+        if _item_budget.options_left < 0:
+            raise TooLarge(
+                "the body has too many timers or query items; split the append", limit=OPTIONS_MAX
+            )
 
 
 class OpenItem(Item, forbid_unknown_fields=False):
@@ -198,7 +216,7 @@ def _decoder(shape: Any) -> Any:
 def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
     """The decoded value, and the text that the decoder was given."""
     try:
-        _item_budget.left = _item_budget.limit
+        _item_budget.refill()
         return decoder(text), text
     except msgspec.ValidationError:
         raise
@@ -206,7 +224,7 @@ def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
         plain = _without_surrogates(text)
         if plain is None:
             raise
-        _item_budget.left = _item_budget.limit
+        _item_budget.refill()
         return decoder(plain), plain
 
 
@@ -283,6 +301,10 @@ class _Walk:
             elif type(value) is list:
                 self._at = start
                 fields[name] = self._list(value, f"{where}{name}")
+                end = self._at
+            elif isinstance(value, msgspec.Struct):
+                self._at = start
+                fields[name] = self._object(value, f"{where}{name}.")
                 end = self._at
             else:  # a duplicate key replaced this object with one that lacks the key
                 raise _twice(f"{where}{name}")

@@ -135,9 +135,9 @@ def events_body(form: str, fields: Mapping[str, Any], events: list[Event]) -> by
     return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
 
 
-def appended_to_stream(result: AppendResult) -> AppendedToStream:
+def appended_to_stream(stream: str, result: AppendResult) -> AppendedToStream:
     """The body of a committed append to one stream; a retry gets the same."""
-    [part] = result.streams
+    [part] = result.streams or [AppendedStream(stream, 0, 0)]
     return {
         **_appended_part(part),
         "partition": result.partition,

@@ -12,6 +12,7 @@ from typing import Any
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
 from allsource.storage.model.groups import NAME_BYTES_MAX
+from allsource.storage.model.labels import LABELS_MAX
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
 
 Schema = dict[str, Any]
@@ -38,6 +39,7 @@ NAME = _name()
 """A stream that is read, or a mark: at most 128 bytes of UTF-8."""
 OWN_NAME = _name(not_first="$")
 """A stream that callers append to."""
+LABELS: Schema = {"type": "array", "items": NAME, "maxItems": LABELS_MAX}
 GROUP: Schema = {**_name(never="/{"), "maxLength": NAME_BYTES_MAX}
 TAG: Schema = {
     "type": "string",
@@ -88,4 +90,26 @@ def in_base64(key: str, encoding: str) -> Schema:
     return {
         "if": {"properties": {encoding: {"const": "base64"}}, "required": [encoding]},
         "then": {"properties": {key: BASE64}},
+    }
+
+
+def either(key: str, other: str) -> Schema:
+    """The rule that an object has exactly one of two keys. Code generators would turn `oneOf` into a union
+    of two types, but leave `if` and `not` to validators."""
+    return {
+        "if": {"required": [key]},
+        "then": {"not": {"required": [other]}},
+        "else": {"required": [other]},
+    }
+
+
+def does_something(*, may_check: bool) -> Schema:
+    """The rules for a stream of an append that has no events: it has no labels, and it changes timers or,
+    with `may_check`, has an expected version."""
+    idle: Schema = {"timers": {"maxItems": 0}, "cancel_timers": {"maxItems": 0}}
+    if may_check:
+        idle["expected_version"] = {"const": "any"}
+    return {
+        "if": {"properties": {"events": {"maxItems": 0}}},
+        "then": {"properties": {"labels": {"maxItems": 0}}, "not": {"properties": idle}},
     }

@@ -34,18 +34,22 @@ class AppendedPart(TypedDict):
     last_version: _Version
 
 
-class AppendedToStream(AppendedPart):
-    """The result of an append to one stream. A retry gets the same result."""
+class AppendedToStream(TypedDict):
+    """The result of an append to one stream. A retry gets the same result. If the append only changed
+    timers, both versions are 0 and `last_position` is `first_position` - 1."""
 
+    stream: str
+    first_version: _Count
+    last_version: _Count
     partition: _Partition
-    first_position: _Position
-    last_position: _Position
+    first_position: _Count
+    last_position: _Count
     token: _Token
 
 
 class Appended(TypedDict):
-    """The result of an append to several streams. A retry gets the same result. If the append only moved
-    marks, `streams` is empty and `last_position` is `first_position` - 1."""
+    """The result of an append to several streams. A retry gets the same result. If the append has no
+    events, `streams` is empty and `last_position` is `first_position` - 1."""
 
     streams: list[AppendedPart]
     partition: _Partition

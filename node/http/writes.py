@@ -42,6 +42,7 @@ from allsource.storage.model import deletions
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import (
+    ConditionFailed,
     EventIdConflict,
     InvalidRequest,
     MarkRefused,
@@ -54,6 +55,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import new_event_id
+from allsource.storage.model.labels import labels_of
 
 REMOVAL_BYTES_MAX = 128 << 10
 """Enough for a list of 10,000 versions."""
@@ -98,6 +100,21 @@ _EXPECTED = Parameter(
     "Only for CloudEvents, whose body has no field for the expected version.",
     schemas.EXPECTED,
 )
+_LABEL = Parameter(
+    "label",
+    "query",
+    "Only for CloudEvents, whose body has no field for labels. May be given several times.",
+    schemas.LABELS,
+)
+_APPEND_ERRORS = (
+    *APPENDS,
+    WrongExpectedVersion,
+    ConditionFailed,
+    StreamDeleted,
+    EventIdConflict,
+    UpgradeRequired,
+    OutcomeUnknown,
+)
 _APPENDED = {
     "stream": "order-1",
     "first_version": 1,
@@ -128,8 +145,8 @@ class WriteRoutes(ServiceRoutes):
             201: Returns(_COMMITTED, shapes.AppendedToStream, _APPENDED),
             200: Returns(_AGAIN, shapes.AppendedToStream),
         },
-        errors=(*APPENDS, WrongExpectedVersion, StreamDeleted, EventIdConflict, OutcomeUnknown),
-        parameters=(_STREAM, ID._replace(schema=_STREAM.schema), _EXPECTED, *TIMEOUTS),
+        errors=_APPEND_ERRORS,
+        parameters=(_STREAM, ID._replace(schema=_STREAM.schema), _EXPECTED, _LABEL, *TIMEOUTS),
         body=json_bodies.AppendToStream,
         example={
             "expected_version": "no_stream",
@@ -144,7 +161,7 @@ class WriteRoutes(ServiceRoutes):
         """Append events to one stream atomically."""
         stream, expected = stream_of(request), Query(request).expected()
         result = await self._append(request, await self._read_append(request, stream, expected))
-        return respond(request, responses.appended_to_stream(result), _status(result))
+        return respond(request, responses.appended_to_stream(stream, result), _status(result))
 
     @Operation(
         "POST /v1/append",
@@ -169,16 +186,8 @@ class WriteRoutes(ServiceRoutes):
                 shapes.Appended,
             ),
         },
-        errors=(
-            *APPENDS,
-            WrongExpectedVersion,
-            WrongExpectedTag,
-            MarkRefused,
-            StreamDeleted,
-            EventIdConflict,
-            OutcomeUnknown,
-        ),
-        parameters=TIMEOUTS,
+        errors=(*_APPEND_ERRORS, WrongExpectedTag, MarkRefused),
+        parameters=(_LABEL, *TIMEOUTS),
         body=json_bodies.Append,
         example={
             "streams": [
@@ -330,11 +339,16 @@ class WriteRoutes(ServiceRoutes):
         URL's expected version, for CloudEvents, which have no field for it."""
         limits, bytes_max = self.limits, body_bytes_max(self.limits)
         events_max = limits.append_events_max
+        labels = labels_of("query parameter 'label'", request.query.getall("label", None))
         read: Callable[[], AppendDraft]
         if mode := mode_of(request.headers):
             data, headers = await read_bytes(request, bytes_max), tuple(request.headers.items())
-            read = partial(append_in, mode, headers, data, events_max, stream, expected)
+            read = partial(append_in, mode, headers, data, events_max, stream, expected, labels)
             effort = EFFORT * len(data)
+        elif labels:
+            raise InvalidRequest(
+                "'label' in the URL is for CloudEvents only; put 'labels' in the body instead"
+            )
         elif expected is None:
             body = await read_body(request, bytes_max)
             bodies = msgpack_bodies if body.is_msgpack else json_bodies

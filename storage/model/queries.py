@@ -7,7 +7,7 @@ limit under its own name for it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -85,9 +85,10 @@ def append_request(
     fail_if: Condition | None = None,
     *,
     compress: bool,
+    part_of: Callable[..., AppendPart] = append_part,
 ) -> AppendRequest:
     """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` is the
-    caller's name for `appends`."""
+    caller's name for `appends`. The HTTP API, which validates events itself, has its own `part_of`."""
     if isinstance(appends, str | bytes) or not isinstance(appends, Iterable):
         raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(appends)}")
     if fail_if is not None and not isinstance(fail_if, Condition):
@@ -112,7 +113,7 @@ def append_request(
             timers += timers_of(stream, append.timers)
             cancelled += cancellations_of(stream, append.cancel_timers)
         if has_events(events):
-            parts.append(append_part(stream, events, expected_version, compress=compress))
+            parts.append(part_of(stream, events, expected_version, compress=compress))
             labels.append(own_labels)
             continue
         check_stream_id(stream)

@@ -109,13 +109,14 @@ def append_in(
     events_max: int,
     stream: str | None,
     expected: str | int | None,
+    labels: Sequence[str] = (),
 ) -> AppendDraft:
-    """The append to `stream` at the `expected` version. Without a `stream`, each event's subject names its
-    stream."""
+    """The append to `stream` at the `expected` version, with these `labels`. Without a `stream`, each
+    event's subject names its stream."""
     version = "any" if expected is None else expected
     events = cloud_events(mode, headers, body, events_max, stream)
     if stream is not None:
-        return AppendDraft([StreamDraft(None, version, [draft.event for draft in events])])
+        return AppendDraft([StreamDraft(None, version, [draft.event for draft in events], labels)])
     by_subject: dict[str, list[EventDraft]] = {}
     for number, (subject, event) in enumerate(events):
         if subject is None:
@@ -123,7 +124,9 @@ def append_in(
                 f"[{number}].subject: is missing; on this route it names the event's stream"
             )
         by_subject.setdefault(subject, []).append(event)
-    return AppendDraft([StreamDraft(subject, version, drafts) for subject, drafts in by_subject.items()])
+    return AppendDraft(
+        [StreamDraft(subject, version, drafts, labels) for subject, drafts in by_subject.items()]
+    )
 
 
 # -- structured

@@ -27,7 +27,7 @@ from allsource.node.http.groups.shapes import Skip
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
 from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
-from allsource.node.http.schemas import OWN_NAME, Schema, in_base64
+from allsource.node.http.schemas import OWN_NAME, Schema, does_something, either, in_base64
 from allsource.node.http.shapes import Error
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import AccessDenied, AllsourceError, InvalidRequest, Overloaded
@@ -161,8 +161,12 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
     for shape in (json_bodies.AppendToStream, json_bodies.StreamAppend):
         if shape.__name__ in schemas:
             schemas[shape.__name__]["properties"]["events"]["maxItems"] = limits.append_events_max
-    if event := schemas.get(json_bodies.NewEvent.__name__):
-        event["allOf"] = [in_base64("data", "encoding"), in_base64("metadata", "metadata_encoding")]
+            schemas[shape.__name__] |= does_something(may_check=shape is json_bodies.StreamAppend)
+    for kind in (json_bodies.NewEvent, json_bodies.TimerEvent):
+        if event := schemas.get(kind.__name__):
+            event["allOf"] = [in_base64("data", "encoding"), in_base64("metadata", "metadata_encoding")]
+    if timer := schemas.get(json_bodies.NewTimer.__name__):
+        timer |= either("due", "delay_ms")
     if append := schemas.get(json_bodies.Append.__name__):
         append["properties"]["marks"]["maxItems"] = MARKS_MAX
         append["properties"]["partition"]["maximum"] = partitions - 1
