@@ -133,6 +133,8 @@ class DiallerAdapter:
     def _read(self, read: PageRead) -> PageRead:
         if isinstance(read, ReadPartition) and read.prefixes:
             raise self._too_old("select several prefixes")
+        if isinstance(read, ReadPartition) and read.ordered:
+            raise self._too_old("keep causes before their effects for an ordered reader")
         if read.history is not None and not read.token:
             token = make_token(addressed_partition(read, self._partition_count), stamped(0, read.history))
             read = read._replace(token=token, history=None)

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, ReadPartition
+from allsource.cluster.protocol.requests import TYPES_MAX, PageRead, PartitionPage, ReadPartition
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import HistoryChanged, NotFound, Overloaded, Unavailable
 from allsource.storage.model.events import Event
@@ -71,7 +71,12 @@ def read_of(
     fails unless that is the current one."""
     read = source.read(first, limit)
     if isinstance(read, ReadPartition):
-        read = read._replace(notices=selection.notices).among(selection.prefix)
+        read = read.among(selection.prefix)._replace(
+            notices=selection.notices,
+            ordered=selection.ordered,
+            since_us=selection.since_us,
+            until_us=selection.until_us,
+        )
     not_types = selection.not_types[:TYPES_MAX]  # `span_of` applies the whole filter
     return read._replace(
         types=selection.types, not_types=not_types, local=True, waits=waits, history=history
@@ -83,9 +88,12 @@ async def fetch(ask: Callable[[PageRead], Awaitable[_T]], read: PageRead) -> _T:
 
     Stored events are read linearizably, because a replica may lack an acknowledged deletion (checker 11).
     Any replica serves them if no leader does. A long poll needs no leader: it follows a read that reached
-    the end, so its events are newer than every deletion from before that read.
+    the end, so its events are newer than every deletion from before that read. An ordered reader
+    waits for the leader, because only a linearizable read is sure to find a cause.
     """
     if not read.waits:
+        if isinstance(read, ReadPartition) and read.ordered:
+            return await ask(read._replace(local=False))
         try:
             return await ask(read._replace(local=False))
         except Overloaded:  # there is a leader, and the subscription retries
@@ -114,4 +122,5 @@ def span_of(page: Page, events: list[Event], first: int, selection: Selection) -
     newest = newest_of(page)
     if not selection.matches_all:  # a node filters only whole chunks
         events = [event for event in events if selection.matches(event)]
-    return Span(first, max(first, page.next_from or newest + 1), newest, events, page.deleted)
+    reached_us = page.reached_us if isinstance(page, PartitionPage) else 0
+    return Span(first, max(first, page.next_from or newest + 1), newest, events, page.deleted, reached_us)

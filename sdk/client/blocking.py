@@ -39,7 +39,7 @@ from allsource.storage.model.errors import InvalidRequest, Unavailable
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition
-from allsource.storage.model.subscriptions import EventSource, Span
+from allsource.storage.model.subscriptions import Delivery
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
@@ -89,29 +89,32 @@ class BlockingSubscription:
         """How many deleted events the subscription has passed over."""
         return self._subscription.deleted
 
+    @property
+    def waiting_for(self) -> tuple[int, ...]:
+        """See `Subscription.waiting_for`. Any thread may read it."""
+        return self._subscription.waiting_for
+
     def __iter__(self) -> Iterator[Event]:
         subscription = self._subscription
-        while fetched := self._next():
-            source, span = fetched
-            for event in span.events:
+        while delivery := self._next():
+            for event in delivery.events:
                 if subscription.is_closed:
                     return
-                subscription.passed(source, source.number_of(event) + 1)
+                subscription.passed_event(event)
                 yield event
-            subscription.passed(source, span.next)
+            subscription.passed_all(delivery)
 
     def batches(self) -> Iterator[Batch]:
         """See `Subscription.batches`."""
         subscription = self._subscription
-        while fetched := self._next():
+        while delivery := self._next():
             # Advance here, not in the loop: Ctrl-C may come between the fetch and the yield.
-            source, span = fetched
-            subscription.passed(source, span.next)
-            yield subscription.batch_of(span)
+            subscription.passed_all(delivery)
+            yield subscription.batch_of(delivery)
 
-    def _next(self) -> tuple[EventSource, Span] | None:
+    def _next(self) -> Delivery | None:
         try:
-            return self._thread.wait(self._subscription.next_unless_closed())
+            return self._thread.wait(self._subscription.next_delivery())
         except Unavailable:
             if self._subscription.is_closed:  # and then its client
                 return None

@@ -22,7 +22,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from allsource.client import arguments, paging, unpacking
 from allsource.client.calls import Call
@@ -96,6 +96,7 @@ from allsource.storage.model.retention import (
 )
 from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions.ordered import OrderedScan, subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
@@ -608,16 +609,29 @@ class Client:
         until: datetime | None = None,
         consistency: Consistency = "linearizable",
         page: int = PAGE_EVENTS,
+        ordered: bool = False,
+        prefetch_bytes: int | None = None,
     ) -> AsyncGenerator[Event, None]:
         """Iterate over every committed event of these partitions (by default all), up to their current
         ends.
 
         Each partition is in order, and partitions interleave. The filters are as in `read_partition`.
+
+        With `ordered`, the partitions are merged by timestamp, and an event comes after every event that
+        its writer had written or read before. The scan then holds about `prefetch_bytes` of events, by
+        default 16 MiB. It has no timeout: while a partition is unavailable, it waits and logs a warning.
         """
         size = whole_number("page", page)
         first = queries.partition_read(
             0, None, size, False, prefix, types, not_types, since, until, consistency
         )
+        if queries.is_ordered(ordered, first):
+            feed = self._feed.among(first.prefixes or first.prefix)
+            return OrderedScan(feed, first, queries.partition_numbers(partitions), prefetch_bytes).events()
+        if prefetch_bytes is not None:
+            raise InvalidRequest(
+                "prefetch_bytes is for an ordered scan; `page` bounds the memory of others"
+            )
         return paging.events_of(self._scan(partitions, first))
 
     def scan_pages(
@@ -626,8 +640,17 @@ class Client:
         *,
         consistency: Consistency = "linearizable",
         page: int = PACKED_PAGE_EVENTS,
+        ordered: Literal[False] = False,
     ) -> AsyncGenerator[PartitionPage, None]:
-        """Like `scan`, but yields packed pages. `.events()` unpacks one, and `.batch()` gives columns."""
+        """Like `scan`, but yields packed pages. `.events()` unpacks one, and `.batch()` gives columns.
+
+        It cannot be `ordered`, because a page belongs to one partition.
+        """
+        if flag("ordered", ordered):
+            raise InvalidRequest(
+                "a packed page belongs to one partition, so pages cannot be ordered; use"
+                " scan(ordered=True), or the batches of subscribe(ordered=True)"
+            )
         first = queries.partition_read(0, None, whole_number("page", page), consistency=consistency)
         return paging.without_calls(self._scan(partitions, first))
 
@@ -687,6 +710,8 @@ class Client:
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
         notices: bool = False,
+        ordered: bool = False,
+        prefetch_bytes: int | None = None,
     ) -> Subscription:
         """Subscribe to stored events from a starting point, and then to new events as they commit::
 
@@ -702,12 +727,26 @@ class Client:
         Deleted events are passed over and counted (`Batch.deleted`), or raise `EventsDeleted` with
         `on_deleted="raise"`. With `notices`, each truncation, deletion and erasure of a selected stream
         arrives as an event that `Notice.of` decodes.
+
+        With `ordered`, the partitions are merged as in `scan`, and the cursors stay the same. While a
+        partition is unavailable, nothing is delivered, and `Subscription.waiting_for` names it.
+        `prefetch_bytes` is the memory for events that are fetched and not delivered, by default 16 MiB.
         """
         selection = selection_of(
-            stream, tag, partition, prefix, types, not_types, types_max=None, notices=notices
+            stream,
+            tag,
+            partition,
+            prefix,
+            types,
+            not_types,
+            types_max=None,
+            notices=notices,
+            ordered=ordered,
         )
         feed = self._feed.among(selection.prefix)
-        return Subscription(feed, selection, after=after, start=start, on_deleted=on_deleted)
+        return subscription_of(
+            feed, selection, after=after, start=start, on_deleted=on_deleted, prefetch_bytes=prefetch_bytes
+        )
 
     # -- consumer groups
 

@@ -19,7 +19,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -33,6 +33,7 @@ from allsource.client.calls import Call
 from allsource.client.client import Client
 from allsource.client.cluster_map import read_address
 from allsource.cluster.protocol.requests import ReadRequest
+from allsource.cluster.protocol.subscriptions import span_of
 from allsource.config.placeholders import variable_in
 from allsource.config.text_file import trimmed
 from allsource.storage.embedded.stream_repository import EventStreamRepository
@@ -46,10 +47,13 @@ from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
+from allsource.storage.model.ordering import Fetch
+from allsource.storage.model.pages import PageRead, PartitionPage, ReadPartition, ReadStream, ReadTag
 from allsource.storage.model.partition import EntityId
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
+from allsource.storage.model.subscriptions import Selection, Span
+from allsource.storage.subscriptions.ordered import OrderedScan, Read
 from allsource.storage.subscriptions.subscription import Feed
 
 SCHEME = "allsource"
@@ -233,6 +237,34 @@ class ClusterRepository(EventStreamRepository):
     def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
         # The link is looked up when the iteration begins, which is when a closed repository raises.
         return paging.whole_stream(read, lambda request: self._link.send_read(request))
+
+    def _scan(
+        self, read: ReadPartition, chosen: list[int] | None, size: int
+    ) -> AsyncGenerator[Event, None]:
+        return self._ordered_scan(read, chosen, size) if read.ordered else super()._scan(read, chosen, size)
+
+    async def _ordered_scan(
+        self, read: ReadPartition, chosen: list[int] | None, size: int
+    ) -> AsyncGenerator[Event, None]:
+        scan = OrderedScan(self._feed(read.prefixes or read.prefix), read, chosen, size)
+        async with aclosing(scan.events()) as events:
+            async for event in events:
+                yield event
+
+    def _partition_spans(self, read: ReadPartition) -> Read:
+        """Without `ordered`, a scan also works with older nodes and local reads, and it times out."""
+
+        async def read_span(wanted: Fetch) -> list[Span]:
+            partition, first, limit = wanted
+            call = await self._link.send_read(
+                read._replace(partition=partition, from_position=first, limit=limit)
+            )
+            page: PartitionPage = await call.future
+            if page.next_from <= page.last_position:
+                paging.check_advance(first, page.next_from)
+            return [span_of(page, unpacking.wanted_of(page, call), first, Selection())]
+
+        return read_span
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         options = _OPTIONS.get()

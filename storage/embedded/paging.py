@@ -1,4 +1,4 @@
-"""A repository's reads of several pages: a whole stream, and partitions merged by time.
+"""A repository's reads of several pages: a whole stream, and the partitions of a scan.
 
 A read stops at the end that it saw first, whatever is appended meanwhile. A stream's iteration never leaves
 a hole: it raises `EventsDeleted` if events are deleted ahead of it.
@@ -6,20 +6,23 @@ a hole: it raises `EventsDeleted` if events are deleted ahead of it.
 
 from __future__ import annotations
 
-import asyncio
-import heapq
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import TypeAlias
 
+from allsource.storage.model import ordering
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.errors import NotFound, overtaken
 from allsource.storage.model.events import Event
 from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream
+from allsource.storage.model.subscriptions import EventSource, Span
+from allsource.storage.subscriptions.ordered import Read
 
 Fetch: TypeAlias = Callable[[PageRead], Awaitable[list[Event]]]
 """Returns a page, which is shorter than the read's limit only at the end."""
 Describe: TypeAlias = Callable[[], Awaitable[StreamInfo]]
 """Returns the current metadata of the stream that is being read."""
+Newest: TypeAlias = Callable[[EventSource], Awaitable[int]]
+"""Returns the newest number of a source."""
 
 
 async def whole_stream(read: ReadStream, fetch: Fetch, describe: Describe) -> AsyncGenerator[Event, None]:
@@ -57,33 +60,23 @@ async def _check_not_deleted(stream: str, describe: Describe, low: int, high: in
         raise overtaken(stream, low, first_version, high)
 
 
-async def merge_by_time(
-    numbers: Callable[[], Iterable[int]], read: ReadPartition, fetch: Fetch
-) -> AsyncGenerator[Event, None]:
-    """The events of these partitions by time. `read` is the template for every partition's read."""
-    partitions = [_scan_partition(read._replace(partition=number), fetch) for number in numbers()]
-    waiting: list[tuple[int, int, Event]] = []
-    first = await asyncio.gather(*(anext(events, None) for events in partitions))
-    for partition, event in enumerate(first):
-        if event is not None:
-            waiting.append((event.timestamp_us, partition, event))
-    heapq.heapify(waiting)
-    while waiting:
-        _, partition, event = waiting[0]
-        yield event
-        next_event = await anext(partitions[partition], None)
-        if next_event is None:
-            heapq.heappop(waiting)
-        else:
-            heapq.heapreplace(waiting, (next_event.timestamp_us, partition, next_event))
+def partition_spans(read: ReadPartition, fetch: Fetch, newest: Newest) -> Read:
+    """The reads of a merge. `read` is the template for every partition's read."""
+    ends: dict[int, int] = {}
 
+    async def read_span(wanted: ordering.Fetch) -> list[Span]:
+        partition, first, limit = wanted
+        source = EventSource("partition", partition)
+        if first > ends.get(partition, 0):
+            ends[partition] = await newest(source)
+        if first > (end := ends[partition]):
+            return [Span(first, first, end, [])]
+        events = await fetch(read._replace(partition=partition, from_position=first, limit=limit))
+        last = events[-1].position if events else 0
+        if len(events) < limit:
+            last = end = max(last, end)
+        elif last >= end:  # there may be newer events, so `end` does not show that this is the last page
+            end = ends[partition] = await newest(source)
+        return [Span(first, last + 1, end, events)]
 
-async def _scan_partition(read: ReadPartition, fetch: Fetch) -> AsyncIterator[Event]:
-    last = ReadPartition(read.partition, limit=1, forward=False, local=read.local).among(
-        read.prefixes or read.prefix
-    )
-    end = max((event.position for event in await fetch(last)), default=0)
-    while read.from_position <= end and (page := await fetch(read)):
-        for event in page:
-            yield event
-        read = read._replace(from_position=page[-1].position + 1)
+    return read_span

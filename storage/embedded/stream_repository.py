@@ -72,7 +72,8 @@ from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.pages import PageRead, ReadStream, addressed_partition
+from allsource.storage.model.ordering import OrderedMerge
+from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream, addressed_partition
 from allsource.storage.model.partition import (
     POLICY_STREAM,
     EntityId,
@@ -91,12 +92,19 @@ from allsource.storage.model.retention import (
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import EventSource, Types, selection_of
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
-from allsource.storage.subscriptions.subscription import Feed, OnDeleted, Start, Subscription
+from allsource.storage.subscriptions.subscription import (
+    Feed,
+    OnDeleted,
+    Start,
+    Subscription,
+    prefetch_bytes_of,
+)
 
 _PAGE_EVENTS = 100
-"""The default page size of iterators. `scan` holds one page for each partition."""
+"""The default page size of iterators. `scan` holds up to two pages for each partition."""
 _OWN_LIMITS = Limits()
 """Limits that an application has lowered for its events do not apply to deletions and policies."""
 _NO_OPTIONS = nullcontext()
@@ -679,6 +687,8 @@ class EventStreamRepository(ABC):
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
         notices: bool = False,
+        ordered: bool = False,
+        prefetch_bytes: int | None = None,
     ) -> Subscription:
         """Subscribe to stored events, and then to new ones as they are appended::
 
@@ -691,12 +701,25 @@ class EventStreamRepository(ABC):
 
         `Batch.deleted` counts the deleted events that it passes; `on_deleted="raise"` makes them an error.
         With `notices`, it also delivers deletion records (`Notice.of`).
+
+        With `ordered`, the partitions are merged as in `scan`, and the cursors stay the same.
+        `prefetch_bytes` is the memory for events that are fetched and not delivered, by default 16 MiB.
         """
         selection = selection_of(
-            stream, tag, partition, prefix, types, not_types, types_max=None, notices=notices
+            stream,
+            tag,
+            partition,
+            prefix,
+            types,
+            not_types,
+            types_max=None,
+            notices=notices,
+            ordered=ordered,
         )
         feed = self._feed(selection.prefix)
-        return Subscription(feed, selection, after=after, start=start, on_deleted=on_deleted)
+        return subscription_of(
+            feed, selection, after=after, start=start, on_deleted=on_deleted, prefetch_bytes=prefetch_bytes
+        )
 
     def _feed(self, prefix: Prefix) -> Feed:
         """The source of a subscription to streams with this prefix."""
@@ -742,24 +765,43 @@ class EventStreamRepository(ABC):
         until: datetime | None = None,
         consistency: Consistency = "linearizable",
         page: int = _PAGE_EVENTS,
+        ordered: bool = False,
+        prefetch_bytes: int | None = None,
     ) -> AsyncGenerator[Event, None]:
         """Iterate over the events of these partitions (by default all) by time, and within a partition by
         position. The filters are as in `read_partition`.
 
         `page` events of a partition are fetched at a time, up to its current end. A few events that are
-        appended during the iteration may be included.
+        appended during the iteration may be included. The scan holds about `prefetch_bytes` of events, by
+        default 16 MiB.
+
+        `ordered` is as in `Client.scan`. An embedded store keeps causes before their effects without it
+        too.
         """
         size = whole_number("page", page)
         first = queries.partition_read(
             0, 1, size, False, prefix, types, not_types, since, until, consistency
         )
-        chosen = queries.partition_numbers(partitions)
+        first = first._replace(ordered=queries.is_ordered(ordered, first))
+        return self._scan(first, queries.partition_numbers(partitions), prefetch_bytes_of(prefetch_bytes))
 
-        def numbers() -> Iterable[int]:
+    def _scan(
+        self, read: ReadPartition, chosen: list[int] | None, size: int
+    ) -> AsyncGenerator[Event, None]:
+        """Merge these partitions (None: all), holding about `size` bytes. `read` is the template for
+        each."""
+
+        def merge() -> OrderedMerge:
             count = self.partition_count
-            return range(count) if chosen is None else [checked_partition(each, count) for each in chosen]
+            numbers = (
+                range(count) if chosen is None else [checked_partition(each, count) for each in chosen]
+            )
+            return OrderedMerge(dict.fromkeys(numbers, 1), page=read.limit, bytes_max=size)
 
-        return paging.merge_by_time(numbers, first, self._read)
+        return merged_events(merge, self._partition_spans(read))
+
+    def _partition_spans(self, read: ReadPartition) -> Read:
+        return paging.partition_spans(read, self._read, self._newest)
 
     # -- checkpoints
 

@@ -37,6 +37,7 @@ Modules
     identity       the identity of a data directory
     streams        `EventStream`: one stream as an aggregate
     subscriptions  selections, cursors and batches
+    ordering       merges partitions into one order, with causes before their effects
     groups         the stream, mark and event names of consumer groups
     snapshots      the names of the streams that hold snapshots
     verification   checks a log against its indexes

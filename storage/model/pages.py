@@ -83,6 +83,9 @@ class ReadPartition(NamedTuple):
     history: _History | None = None
     notices: bool = False
     prefixes: Prefixes = ()
+    ordered: bool = False
+    """Whether an ordered reader asks. The page then has `reached_us`, and the read is refused while a
+    member of the cluster does not order timestamps."""
 
     def among(self, prefix: Prefix) -> ReadPartition:
         """The same read, of the streams with one prefix or with any of several."""
@@ -201,6 +204,9 @@ class PartitionPage(NamedTuple):
     slices: _Slices
     deleted: Natural = 0
     """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
+    reached_us: Natural = 0
+    """For an `ordered` read, the timestamp of the last entry that it examined, even if that did not
+    match."""
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""

@@ -310,6 +310,15 @@ def partition_numbers(partitions: Iterable[int] | None) -> list[int] | None:
     return [whole_number("partitions", partition, 0) for partition in partitions]
 
 
+def is_ordered(ordered: bool, read: ReadPartition) -> bool:
+    """Validate the argument `ordered` of a scan that begins with this read."""
+    if flag("ordered", ordered) and read.local:
+        raise InvalidRequest(
+            'an ordered scan cannot have consistency="local": a replica may lack the cause of an event'
+        )
+    return ordered
+
+
 def limit_of(limit: int | None) -> int:
     """Validate a `limit`. None means no limit."""
     return NO_LIMIT if limit is None else whole_number("limit", limit)

@@ -16,6 +16,8 @@ from __future__ import annotations
 import base64
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice, pairwise
+from operator import attrgetter, lt
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgpack
@@ -39,6 +41,16 @@ from allsource.storage.model.printable import pluralize
 Types: TypeAlias = Iterable[str] | None
 """A filter by event type, as a caller gives it. None and an empty list both mean no filter."""
 Kind = Literal["partition", "stream", "tag"]
+
+EVENT_BYTES = 400
+"""The approximate memory use of an event without its data and metadata, or of an empty span."""
+
+_NUMBER_OF = {
+    "partition": attrgetter("position"),
+    "stream": attrgetter("version"),
+    "tag": attrgetter("tag_number"),
+}
+_data_of, _metadata_of = attrgetter("data"), attrgetter("metadata")
 
 
 class EventSource(NamedTuple):
@@ -76,6 +88,11 @@ class Selection(NamedTuple):
     types: tuple[str, ...] = ()
     not_types: tuple[str, ...] = ()
     notices: bool = False
+    ordered: bool = False
+    """Whether the partitions are merged into one order (`ordering`)."""
+    since_us: int = 0
+    until_us: int = 0
+    """The times of an ordered scan, as in `ReadPartition`. Only nodes apply them."""
 
     def sources(self, partition_count: int) -> list[EventSource]:
         """The sources that hold the selected events. Raises `InvalidRequest` for an unknown partition."""
@@ -92,7 +109,7 @@ class Selection(NamedTuple):
     @property
     def matches_all(self) -> bool:
         """Whether a feed supplies every event of its sources, including deletion records."""
-        return not (self.prefix or self.types or self.not_types)
+        return not (self.prefix or self.types or self.not_types or self.since_us or self.until_us)
 
     @property
     def hides_records(self) -> bool:
@@ -122,6 +139,7 @@ def selection_of(
     *,
     types_max: int | None = TYPES_MAX,
     notices: bool = False,
+    ordered: bool = False,
 ) -> Selection:
     """Validate the arguments of a subscription. Raises `InvalidRequest`. A caller that can filter locally
     passes `types_max=None` to allow more types than a node accepts."""
@@ -146,6 +164,7 @@ def selection_of(
         types_of("types", types, types_max),
         types_of("not_types", not_types),
         notices,
+        flag("ordered", ordered) and named in ([], ["prefix"]),  # a single source is in order anyway
     )
 
 
@@ -176,6 +195,9 @@ class Span(NamedTuple):
     deleted: int = 0
     """How many of its numbers belong to deleted events. With a filter, it may include events that the
     filter would have excluded, because scavenging removes their names and types."""
+    reached_us: int = 0
+    """No event from `next` on has a lower timestamp; 0 if that is unknown. It tells an ordered reader how
+    far a filtered read has come."""
 
     @property
     def reaches_the_end(self) -> bool:
@@ -185,16 +207,14 @@ class Span(NamedTuple):
     def check(self, source: EventSource, first: int, selection: Selection) -> None:
         """Raise `Corrupt` unless the span starts at `first`, its events are in order, and, if nothing is
         filtered, its events and deleted events account for every number."""
-        number = first
         if self.first != first or self.next < first:
             raise Corrupt(f"{source}: asked from {first} on, and got {self.first} to before {self.next}")
-        for event in self.events:
-            at = source.number_of(event)
-            if at < number:
-                raise Corrupt(f"{source}: event {at} came where {number} was next")
-            number = at + 1
-        if number > self.next:
-            raise Corrupt(f"{source}: a span up to {self.next} ends with event {number - 1}")
+        numbers = [first - 1, *map(_NUMBER_OF[source.kind], self.events)]
+        if not all(map(lt, numbers, islice(numbers, 1, None))):
+            before, at = next(pair for pair in pairwise(numbers) if pair[0] >= pair[1])
+            raise Corrupt(f"{source}: event {at} came where {before + 1} was next")
+        if numbers[-1] >= self.next:
+            raise Corrupt(f"{source}: a span up to {self.next} ends with event {numbers[-1]}")
         absent = self.next - first - len(self.events)
         if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
             raise Corrupt(
@@ -221,8 +241,24 @@ class Span(NamedTuple):
             if event is not None:
                 events.append(event)
             number = at + 1
-        pieces.append(Span(first, self.next, self.newest, events))
+        pieces.append(Span(first, self.next, self.newest, events, 0, self.reached_us))
         return [piece for piece in pieces if piece.next > piece.first]
+
+
+class Delivery(NamedTuple):
+    """Events in the order in which a subscriber gets them."""
+
+    events: list[Event]
+    ends: dict[int, int]
+    """By partition, the number at which its source continues after this delivery. It has only the sources
+    that the delivery covers, and may lie past events that are filtered out or deleted."""
+    deleted: int = 0
+
+
+def size_of(events: Sequence[Event]) -> int:
+    """The approximate memory of a span with these events."""
+    content = sum(map(len, map(_data_of, events))) + sum(map(len, map(_metadata_of, events)))
+    return content + EVENT_BYTES * max(1, len(events))
 
 
 # -- cursors

@@ -263,7 +263,12 @@ class LogReader:
             next_from = scan.forward(max(wanted, 1), last)
         else:
             next_from = scan.backward(min(wanted or last, last))
-        return PartitionPage(partition, last, next_from, request.forward, tuple(page.slices), page.deleted)
+        answer = PartitionPage(
+            partition, last, next_from, request.forward, tuple(page.slices), page.deleted
+        )
+        return (
+            answer._replace(reached_us=scan.reached_us) if request.ordered and scan.reached_us else answer
+        )
 
     def _page(
         self,
@@ -339,6 +344,8 @@ class Scan:
         self._bound = bound
         self._since_us = since_us
         self._until_us = until_us
+        self.reached_us = 0
+        """The timestamp of the last entry that a forward scan has examined."""
 
     def forward(self, position: int, last: int) -> int:
         """Collect the events from `position` to `last`. Returns the next position, `last + 1` at the
@@ -365,6 +372,7 @@ class Scan:
                 page.charge(entry)
                 fetched += len(entry.record)
                 position = _add_entry(page, entry, position)
+                self.reached_us = entry.timestamp_us
                 if page.is_full:
                     break  # type: ignore[unreachable, unused-ignore]
             index = entries[-1].index + 1

@@ -2,6 +2,7 @@
 
 Modules
     subscription     `Subscription`, which programs iterate over, and the long-polling `Feed` that it reads
+    ordered          ordered subscriptions and scans, which run the merge of `storage.model.ordering`
     repository_feed  the `Feed` of a repository; the cluster client has its own
     group_control    inspects and changes a consumer group, for the client and the HTTP API
     group_records    reads a consumer group's parked events and failures

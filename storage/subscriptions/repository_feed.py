@@ -95,9 +95,10 @@ class RepositoryFeed:
         newest = max(newest, last)
         following = (newest if len(events) < limit else last) + 1
         deleted = following - first - len(events)
+        reached_us = events[-1].timestamp_us if events else 0
         if not selection.matches_all:
             events = [event for event in events if selection.matches(event)]
-        return Span(first, following, newest, events, deleted)
+        return Span(first, following, newest, events, deleted, reached_us)
 
     async def newest(self, source: EventSource) -> int:
         return await self._sources.newest(source)

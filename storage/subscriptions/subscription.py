@@ -26,7 +26,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
 
-from allsource.storage.model.arguments import describe_value
+from allsource.storage.model.arguments import describe_value, whole_number
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -49,11 +49,13 @@ from allsource.storage.model.notices import without_records
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import (
     Cursor,
+    Delivery,
     EventSource,
     Selection,
     Span,
     names_history,
     read_cursor_and_lineages,
+    size_of,
     write_cursor,
 )
 from allsource.storage.model.times import as_microseconds
@@ -66,8 +68,6 @@ HELD_BYTES_MAX = 16 << 20
 PAGE_EVENTS = 1000
 """The number of events per request."""
 
-_EVENT_BYTES = 400
-"""The approximate memory use of an event without its data and metadata, or of an empty span."""
 _BACKOFF_S = 0.02
 _BACKOFF_MAX_S = 1.0
 _UNREADABLE_MAX = 8
@@ -118,7 +118,8 @@ class Feed(Protocol):
 
 
 class Batch(NamedTuple):
-    """Ordered events of one partition. A batch without events only advances the cursor."""
+    """Events in order: of one partition, unless the subscription is `ordered`. A batch without events only
+    advances the cursor."""
 
     events: list[Event]
     cursor: str
@@ -167,9 +168,10 @@ class Subscription:
         start: Start = "beginning",
         page: int = PAGE_EVENTS,
         on_deleted: OnDeleted = "skip",
+        prefetch_bytes: int | None = None,
     ) -> None:
-        """Start after the cursor `after`, or else at `start`. `page` is the number of events per request.
-        Raises `InvalidRequest`."""
+        """Start after the cursor `after`, or else at `start`. `page` is the number of events per request,
+        and `prefetch_bytes` replaces `HELD_BYTES_MAX`. Raises `InvalidRequest`."""
         if not isinstance(after, str):
             raise InvalidRequest(f"after must be a cursor, which is a string, not {describe_value(after)}")
         check_start(start)
@@ -189,6 +191,8 @@ class Subscription:
         self.deleted = 0
         """How many deleted events the subscription has passed over."""
         self._partition_count = 0
+        self._sources: dict[int, EventSource] = {}
+        """By partition. No selection has two sources in one."""
         self._cursor: Cursor = {}
         self._lineages: dict[EventSource, Lineage] = {}
         """The lineages of the sources that have forks."""
@@ -203,7 +207,7 @@ class Subscription:
         self._changed = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
-        self.held_bytes_max = HELD_BYTES_MAX
+        self.held_bytes_max = prefetch_bytes_of(prefetch_bytes)
         """The buffer limit. Lower it if several subscriptions share a memory budget."""
         self._held = 0
         self._at_end: set[EventSource] = set()
@@ -216,7 +220,8 @@ class Subscription:
     async def __aenter__(self) -> Self:
         self.is_closed = False
         self._partition_count = self._feed.partition_count
-        sources = self._selection.sources(self._partition_count)
+        sources = self._select_sources()
+        self._sources = {source.partition: source for source in sources}
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, sources)
             self._unnamed = set() if names_history(self._after) else set(sources)
@@ -232,6 +237,9 @@ class Subscription:
             self._cursor = dict(zip(sources, firsts, strict=True))
         self.resume()
         return self
+
+    def _select_sources(self) -> list[EventSource]:
+        return self._selection.sources(self._partition_count)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -249,6 +257,7 @@ class Subscription:
         """Stop fetching until `resume`, and discard the buffered events."""
         await self._stop()
         self._ready.clear()
+        self._begun = None
         self._at_end.clear()
         self._held = 0
         self._has_capacity.set()
@@ -275,30 +284,53 @@ class Subscription:
         return write_cursor(self._cursor, None if is_unnamed else self._lineages)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
-        while fetched := await self.next_unless_closed():
-            source, span = fetched
-            for event in span.events:
+        while delivery := await self.next_delivery():
+            for event in delivery.events:
                 if self.is_closed:
                     return
-                self.passed(source, source.number_of(event) + 1)
+                self.passed_event(event)
                 yield event
-            self.passed(source, span.next)
+            self.passed_all(delivery)
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
-        while fetched := await self.next_unless_closed():
-            source, span = fetched
-            self.passed(source, span.next)
-            yield self.batch_of(span)
+        while delivery := await self.next_delivery():
+            self.passed_all(delivery)
+            yield self.batch_of(delivery)
 
-    def batch_of(self, span: Span) -> Batch:
-        """The batch for a span that was just `passed`."""
+    def batch_of(self, span: Span | Delivery) -> Batch:
+        """The batch for a span or delivery that was just passed."""
         return Batch(span.events, self.cursor, self.is_caught_up).passing_over(span.deleted)
 
     @property
     def is_caught_up(self) -> bool:
         """Whether no events were known beyond the last delivered one."""
         return not self._ready and len(self._at_end) == len(self._cursor)
+
+    @property
+    def waiting_for(self) -> tuple[int, ...]:
+        """The partitions that hold up an ordered subscription, because they have not responded for a
+        second. It is always empty without `ordered`."""
+        return ()
+
+    async def next_delivery(self) -> Delivery | None:
+        """The next events, or the rest of a delivery that was only partly passed; None once the
+        subscription is closed. The caller delivers them, and reports that with `passed_event` and
+        `passed_all`."""
+        if (fetched := await self.next_unless_closed()) is None:
+            return None
+        source, span = fetched
+        return Delivery(span.events, {source.partition: span.next}, span.deleted)
+
+    def passed_event(self, event: Event) -> None:
+        """Record that the next event of the current delivery was delivered."""
+        source = self._sources.get(event.partition) or next(iter(self._cursor))  # a format-1 system stream
+        self._cursor[source] = source.number_of(event) + 1
+
+    def passed_all(self, delivery: Delivery) -> None:
+        """Record that the whole delivery was delivered."""
+        for partition, following in delivery.ends.items():
+            self._cursor[self._sources[partition]] = following
 
     # These two were released with the parameter name `track`.
 
@@ -334,8 +366,8 @@ class Subscription:
     async def next_span(self) -> tuple[EventSource, Span]:
         """Return the next span. The caller delivers its events, and reports them with `passed`."""
         while not self._ready:
-            if isinstance(self._failure, HistoryChanged) and "newest" not in self._failure.details:
-                self._failure.details["cursor"] = await self._rewound()
+            if isinstance(self._failure, HistoryChanged):
+                await self._add_cursor(self._failure)
             if self._failure is not None:
                 raise self._failure
             if self.is_closed or not self._tasks:
@@ -349,14 +381,21 @@ class Subscription:
         source, span = self._ready[0]
         if span.deleted and self._raises_on_deleted and span is not self._reported:
             self._reported = span
-            after = write_cursor({**self._cursor, source: span.next}, self._lineages)
-            raise _events_deleted(source, span, after)
+            raise self._deleted_error(source, span)
         self._ready.popleft()
         self.deleted += span.deleted
-        self._held -= _size_of(span)
+        self._held -= size_of(span.events)
         if self._held <= self.held_bytes_max:
             self._has_capacity.set()
         return source, span
+
+    def _deleted_error(self, source: EventSource, span: Span) -> EventsDeleted:
+        after = write_cursor({**self._cursor, source: span.next}, self._lineages)
+        return _events_deleted(source, span, after)
+
+    async def _add_cursor(self, changed: HistoryChanged) -> None:
+        if "newest" not in changed.details:
+            changed.details["cursor"] = await self._rewound()
 
     async def _rewound(self) -> str | None:
         """The cursor without the events that were lost; None if the feed cannot say which those are."""
@@ -381,7 +420,7 @@ class Subscription:
         try:
             while True:
                 await self._has_capacity.wait()
-                span = await self._span(source, first, waits=waits, trusted=trusted)
+                span = await self._span(source, first, self._page, waits=waits, trusted=trusted)
                 trusted = False
                 first, waits = span.next, span.reaches_the_end
                 if span.reaches_the_end:
@@ -389,7 +428,7 @@ class Subscription:
                 else:
                     self._at_end.discard(source)
                 for piece in self._deliverable(source, span):
-                    self._held += _size_of(piece)
+                    self._held += size_of(piece.events)
                     self._ready.append((source, piece))
                 if self._held > self.held_bytes_max:
                     self._has_capacity.clear()
@@ -412,12 +451,14 @@ class Subscription:
             for piece in pieces
         ]
 
-    async def _span(self, source: EventSource, first: int, *, waits: bool, trusted: bool) -> Span:
+    async def _span(
+        self, source: EventSource, first: int, limit: int, *, waits: bool, trusted: bool
+    ) -> Span:
         """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""
         failures = unreadable = 0
         while True:
             try:
-                span = await self._follow(source, first, waits=waits, trusted=trusted)
+                span = await self._follow(source, first, limit, waits=waits, trusted=trusted)
                 span.check(source, first, self._selection)
                 if first > span.newest + 1 and first > (newest := await self._feed.newest(source)) + 1:
                     raise _ahead_of_store(source, first - 1, newest)  # and not only of a lagging replica
@@ -432,14 +473,16 @@ class Subscription:
             failures += 1
             await asyncio.sleep(backoff_s(failures, _BACKOFF_S, _BACKOFF_MAX_S, random.random()))
 
-    async def _follow(self, source: EventSource, first: int, *, waits: bool, trusted: bool) -> Span:
+    async def _follow(
+        self, source: EventSource, first: int, limit: int, *, waits: bool, trusted: bool
+    ) -> Span:
         """One span from the feed, in the current history. Raises `HistoryChanged` if events before `first`
         were lost, unless `first` is `trusted`."""
         while True:
             history = self.history_of(source)
             try:
                 span = await self._feed.follow(
-                    source, first, self._selection, self._page, waits=waits, history=history
+                    source, first, self._selection, limit, waits=waits, history=history
                 )
             except HistoryChanged as changed:
                 # A replica that lags may list fewer forks than the subscription knows.
@@ -508,6 +551,11 @@ def check_on_deleted(on_deleted: object) -> None:
         raise InvalidRequest(f'on_deleted must be "skip" or "raise", not {describe_value(on_deleted)}')
 
 
+def prefetch_bytes_of(prefetch_bytes: int | None) -> int:
+    """Validate a reader's memory limit. None means `HELD_BYTES_MAX`."""
+    return HELD_BYTES_MAX if prefetch_bytes is None else whole_number("prefetch_bytes", prefetch_bytes)
+
+
 async def first_of(feed: Feed, source: EventSource, start: Start) -> int:
     """The number of the first event from `start` on, or the next number if there is none yet."""
     if start == "beginning":
@@ -523,8 +571,3 @@ async def first_of(feed: Feed, source: EventSource, start: Start) -> int:
         else:
             high = middle
     return low
-
-
-def _size_of(span: Span) -> int:
-    sizes = [len(event.data) + len(event.metadata) + _EVENT_BYTES for event in span.events]
-    return sum(sizes) or _EVENT_BYTES
