@@ -32,6 +32,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
+from tests.storage.ordering_contract import OrderingContract
 from tests.storage.repository_backend import new
 from tests.waiting import DEADLINE_S
 
@@ -73,6 +74,9 @@ class _Iteration:
 
     async def __aexit__(self, *error: object) -> None:
         self._source.close()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._source, name)
 
     def __aiter__(self) -> _Iteration:
         return self
@@ -122,7 +126,7 @@ def matching(events: list[Event], types: Any = (), not_types: Any = ()) -> list[
     ]
 
 
-class CallsContract:
+class CallsContract(OrderingContract):
     """A part of `RepositoryContract`. A class for a client or a blocking form overrides `api`."""
 
     @pytest.fixture
