@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -91,4 +92,13 @@ def test_the_headline_has_a_row_for_each_store_and_form(scratch):
         [store, form] for store in ("rocksdb", "node-rocksdb") for form in ("`EventBatch`", "`NewEvent`")
     ]
     assert all(int(row[3].replace(",", "")) > 0 for row in rows)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+def test_conditional_appends_are_compared_with_plain_ones(scratch):
+    options = ("--rounds", "1", "--seconds", "0.2", "--writers", "4")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "conditions", *options)
+    rates = re.findall(r"allsource\D+([\d,]+)", table)
+    assert len(rates) == 3
+    assert "0" not in rates
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])

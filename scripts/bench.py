@@ -16,6 +16,7 @@ NAMES = (
     "console",
     "joining",
     "retention",
+    "conditions",
     "tls",
     "fairness",
     "sizing",

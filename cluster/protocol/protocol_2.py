@@ -123,6 +123,8 @@ class DiallerAdapter:
             raise self._too_old(f"import the deletions of stream {deletion.stream!r}")
         if request.labels:
             raise self._too_old("store labels")
+        if request.condition is not None or request.checks:
+            raise self._too_old("check conditions, or streams that an append does not write")
         if request.timestamp_us is None:
             return request
         if self._is_0_2:

@@ -100,7 +100,8 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     ),
     names.BYTES: Counter("Bytes of the log records of committed appends."),
     names.CONFLICTS: Counter(
-        "Appends rejected because a stream version, tag number or mark was not as expected."
+        "Appends rejected because a stream version, tag number or mark was not as expected, or a condition"
+        " failed."
     ),
     names.REJECTIONS: Counter(
         "Rejected requests, by error code. Requests that could not be parsed are not counted.",

@@ -34,7 +34,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.storage.model.answers import Removals, StreamInfo
-from allsource.storage.model.append import deletion_request, policy_request
+from allsource.storage.model.append import StreamCheck, deletion_request, policy_request
 from allsource.storage.model.chunks import Chunk
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Mark
@@ -46,6 +46,7 @@ from allsource.storage.model.errors import (
     StreamDeleted,
     UpgradeRequired,
 )
+from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from tests.cluster.protocol.wire_samples import CHUNKS, N2, REQUESTS, RESULTS, RUN, acceptor, dialler, pair
 
@@ -221,6 +222,8 @@ def test_a_lag_is_estimated_from_the_end_of_the_partition() -> None:
     ("log_format", "request_"),
     [
         (3, AppendRequest((), labels=(("a",),))),
+        (3, AppendRequest(PARTS, condition=Condition([]))),
+        (3, PassOn(AppendRequest(PARTS, checks=(StreamCheck("s", 1),)))),
         (2, TRUNCATION),
         (2, policy_request((), bytes(16), 0)),
         (2, AppendRequest(PARTS, timestamp_us=1)),

@@ -28,12 +28,13 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Request,
 )
-from allsource.storage.model.append import deletion_request
+from allsource.storage.model.append import StreamCheck, deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.labels import Condition
 from tests.node.users import grant
 
 ORDERS = {"streams": "order-*", "tags": "order-*"}
@@ -98,6 +99,11 @@ REQUESTS = [
     Row(append("order-{invoice-7}"), APPEND_ALL),  # it would advance the tag number, which others rely on
     Row(append("{order-7}-x"), APPEND_ALL),
     Row(append("order-{order-7}", "invoice-{order-7}"), APPEND_ALL),
+    Row(append("order-{order-7}")._replace(condition=Condition([])), READ_ORDERS & APPEND_ORDERS),
+    Row(append("order-{invoice-7}")._replace(condition=Condition([])), NOBODY),
+    Row(append("order-1")._replace(checks=(StreamCheck("order-2", 1),)), READ_ORDERS & APPEND_ORDERS),
+    Row(append("order-1")._replace(checks=(StreamCheck("invoice-1", 1),)), NOBODY),
+    Row(append("order-1")._replace(checks=(StreamCheck("$deletions/0-1", 1),)), NOBODY),
     Row(append("order-1", marks="group/billing"), frozenset({"worker"})),
     Row(append("order-1", marks="group/billing group/other"), NOBODY),
     Row(append(marks="group/billing group/billing/attempts", partition=1), CONSUME_BILLING),
