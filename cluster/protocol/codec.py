@@ -93,7 +93,9 @@ class Op(IntEnum):
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
     fields = fields_of(cls)
-    optional = tuple([cls._field_defaults[name] for name in list(fields)[required:]])
+    # The default of a field outside the tuple is a class attribute.
+    defaults = {**vars(cls), **getattr(cls, "_field_defaults", {})}
+    optional = tuple([defaults[name] for name in list(fields)[required:]])
     return Layout(cls, op, {**head, "op": exactly(op)}, fields, optional)
 
 

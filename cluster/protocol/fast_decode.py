@@ -16,7 +16,7 @@ from allsource.cluster.protocol.codec import REQUESTS, RESULTS, RequestItem, Res
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.layout import Layout, exactly
 from allsource.cluster.protocol.payload import SMALL_ARRAY_MAX, SMALL_BYTES, check_bounds
-from allsource.cluster.protocol.requests import Failure
+from allsource.cluster.protocol.requests import AppendResult, Failure
 from allsource.storage.model.packing import new_tuple
 
 _FIRST_ITEM_AT = 5  # after `batch_prefix`
@@ -34,7 +34,7 @@ def _batch_decoders(
     tuple_of: Any = tuple.__class_getitem__
     decoders: dict[int, tuple[Any, Callable[[bytes | memoryview], Any]]] = {}
     for layout in layouts:
-        if layout.is_tuple and layout.cls is not Failure:
+        if issubclass(layout.cls, tuple) and layout.cls is not Failure:
             items: Any = Annotated[tuple_of((layout.array, ...)), msgspec.Meta(max_length=SMALL_ARRAY_MAX)]
             decode = msgspec.msgpack.Decoder(tuple_of((exactly(kind), items))).decode
             decoders[layout.number] = layout.cls, decode
@@ -71,4 +71,13 @@ def quick_results(payload: bytes | memoryview) -> list[ResultItem] | None:
         items = decode(payload)[1]
     except _UNREADABLE:
         return None
+    if cls is AppendResult:
+        return [(item[0], _append_result(item)) for item in items]
     return [(item[0], new_tuple(cls, item[2:])) for item in items]
+
+
+def _append_result(item: Any) -> AppendResult:
+    """The result in an array, whose last element stays outside the tuple."""
+    result = new_tuple(AppendResult, item[2:-1])
+    result.timestamp_us = item[-1]
+    return result

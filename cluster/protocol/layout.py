@@ -60,7 +60,8 @@ class Layout:
         self.required = len(fields) - len(optional)
         self.length = len(head) + len(fields)
         """The number of elements, if no field is omitted."""
-        self.is_tuple = issubclass(cls, tuple)
+        self.is_tuple = issubclass(cls, tuple) and len(getattr(cls, "_fields", ())) == len(fields)
+        """Whether the class is a tuple of all its fields. `AppendResult` has one outside its tuple."""
         self.required_part = slice(self.required)
         self.optional_part = slice(self.required, None)
         self._fields_part = slice(len(head), None)
@@ -112,8 +113,8 @@ class Layout:
 
     def uses_optional(self, message: Any) -> bool:
         """Whether an optional field of a named tuple differs from its default."""
-        return bool(self.optional) and message[self.optional_part] != self.optional
+        return bool(self.optional) and len(self.values(message)) > self.required
 
     def without_optional(self, message: Any) -> Any:
         """A named tuple with the defaults in its optional fields."""
-        return new_tuple(self.cls, message[self.required_part] + self.optional)
+        return self.cls(*message[self.required_part])

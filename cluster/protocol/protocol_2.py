@@ -5,6 +5,7 @@ element, so 0.3 put its new data into the existing ones:
 
     protocol 3                          protocol 2
     AppendRequest.timestamp_us          a last mark named `$time`
+    AppendRequest.after_us              none; it is left out, because every append has it
     ReadPartition.notices               `$WithNotices` among `not_types`
     `history` of a read                 a token with that history and the log index 0
     `deleted`, `first_version` and      a last slice without events
@@ -125,6 +126,7 @@ class DiallerAdapter:
             raise self._too_old("store labels")
         if request.condition is not None or request.checks:
             raise self._too_old("check conditions, or streams that an append does not write")
+        request = request._replace(after_us=0)
         if request.timestamp_us is None:
             return request
         if self._is_0_2:

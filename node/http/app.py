@@ -20,6 +20,7 @@ from allsource.node.http.about import ApiRoutes, NodeRoutes
 from allsource.node.http.backups import BackupRoutes, BackupSource
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import CheckpointRoutes
+from allsource.node.http.clock import add_clock_header
 from allsource.node.http.cluster import ActivityRoutes, MembershipRoutes, OldNodeCheck
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
@@ -136,7 +137,7 @@ def make_app(
         [] if insecure is None else [_counting(insecure, callers, console, counts_plain=counts_plain)]
     )
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
-    app.on_response_prepare.append(_add_browser_headers)
+    app.on_response_prepare.append(_add_headers)
     subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
     shared = service, limits, partitions, admission
@@ -172,10 +173,11 @@ def _media_types(request: web.Request) -> tuple[str, ...]:
     return PAGE_TYPES if is_page else _MEDIA_TYPES.get(path, VALUE_TYPES)
 
 
-async def _add_browser_headers(request: web.Request, response: web.StreamResponse) -> None:
+async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     """Runs for every response, including one that a handler streams before the middleware sees it."""
     response.headers["X-Content-Type-Options"] = "nosniff"  # stored markup must never render as a page
     add_cors_headers(request, response)
+    add_clock_header(request, response)
 
 
 def _counting(

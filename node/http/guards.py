@@ -28,6 +28,7 @@ from aiohttp import web
 
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.http.bodies import is_from_browser
+from allsource.node.http.clock import CLOCK_HEADER
 from allsource.node.http.proxies import Forwarded
 from allsource.node.http.responses import Answer
 from allsource.storage.model.errors import Rejected
@@ -42,7 +43,9 @@ PREFLIGHT_MAX_AGE_S = 600
 
 _PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
-    "Access-Control-Allow-Headers": "authorization, content-type, if-match, last-event-id",
+    "Access-Control-Allow-Headers": (
+        f"authorization, content-type, if-match, last-event-id, {CLOCK_HEADER.lower()}"
+    ),
     "Access-Control-Max-Age": str(PREFLIGHT_MAX_AGE_S),
 }
 _ALLOWED_ORIGIN = web.RequestKey("allowed_origin", str)
@@ -149,7 +152,7 @@ def add_cors_headers(request: web.BaseRequest, response: web.StreamResponse) -> 
     """Add the CORS headers, if `allow_origin` was called for the request."""
     if (origin := request.get(_ALLOWED_ORIGIN)) is not None:
         response.headers["Access-Control-Allow-Origin"] = origin
-        response.headers["Access-Control-Expose-Headers"] = "ETag, Retry-After"
+        response.headers["Access-Control-Expose-Headers"] = f"ETag, Retry-After, {CLOCK_HEADER}"
         response.headers.add("Vary", "Origin")
 
 

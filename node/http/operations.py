@@ -30,6 +30,7 @@ from allsource.storage.model.errors import (
     NoOwner,
     QueueFull,
     ShuttingDown,
+    TimestampAhead,
     TooLarge,
     Unavailable,
 )
@@ -42,6 +43,8 @@ WITH_BODY: Errors = (TooLarge, UnsupportedBody)
 NEEDS_LEADER: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
 """The errors of a request that needs a partition's leader."""
 APPENDS: Errors = (*NEEDS_LEADER, QueueFull, DiskFull)
+ORDERED_APPENDS: Errors = (*APPENDS, TimestampAhead)
+"""The errors of an append that follows the caller's clock."""
 
 
 class Parameter(NamedTuple):
@@ -124,6 +127,11 @@ class Operation:
     def is_versioned(self) -> bool:
         """Whether the route is under `/v1`. The others are for tools, which may add parameters."""
         return " /v1" in self.route
+
+    @property
+    def has_clock(self) -> bool:
+        """Whether the route appends or reads events, and so takes and returns the caller's clock."""
+        return TimestampAhead in self.errors or any(returns.is_page for returns in self.responses.values())
 
     @cached_property
     def query_parameters(self) -> Mapping[str, Parameter]:

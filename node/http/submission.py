@@ -22,9 +22,11 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.node.admission.pipeline import Admission, PortService, UserAdmission
 from allsource.node.http.callers import caller_of
+from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query
 from allsource.node.requests.internal import PendingResult
+from allsource.storage.model.clock import newest_timestamp, with_after
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
 EVENT_ENVELOPE_BYTES = 300
@@ -47,7 +49,9 @@ class ServiceRoutes:
     async def call(self, request: web.Request, asked: Request, kind: type[_R], within_ms: int = 0) -> _R:
         """Authorize and submit a request, and return its result. `within_ms` is the time left after earlier
         requests."""
-        caller = caller_of(request)
+        caller, seen_us = caller_of(request), clock_in(request)
+        if seen_us and isinstance(asked, AppendRequest):
+            asked = with_after(asked, seen_us)
         pending = PendingResult()
         context = connection_context_of(request)
 
@@ -64,7 +68,9 @@ class ServiceRoutes:
         await pending.future
         if not isinstance(asked, AppendRequest):  # an append has taken effect, so report its outcome
             caller.check_again()
-        return await pending.result(kind)
+        result = await pending.result(kind)
+        advance_clock(request, max(seen_us, newest_timestamp(result)))
+        return result
 
 
 def effort_of(page: Page) -> int:

@@ -33,7 +33,7 @@ from allsource.node.http.cloudevents.incoming import (
     stored_pages,
 )
 from allsource.node.http.connection_context import connection_context_of
-from allsource.node.http.operations import APPENDS, WITH_BODY, Operation, Parameter, Returns
+from allsource.node.http.operations import ORDERED_APPENDS, WITH_BODY, Operation, Parameter, Returns
 from allsource.node.http.queries import ID, STREAM, TIMEOUTS, Query, stream_of
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
@@ -107,7 +107,7 @@ _LABEL = Parameter(
     schemas.LABELS,
 )
 _APPEND_ERRORS = (
-    *APPENDS,
+    *ORDERED_APPENDS,
     WrongExpectedVersion,
     ConditionFailed,
     StreamDeleted,
@@ -125,7 +125,14 @@ _APPENDED = {
     "token": "15:4",
 }
 
-_REMOVAL_ERRORS = (*APPENDS, *WITH_BODY, NotFound, WrongExpectedVersion, UpgradeRequired, OutcomeUnknown)
+_REMOVAL_ERRORS = (
+    *ORDERED_APPENDS,
+    *WITH_BODY,
+    NotFound,
+    WrongExpectedVersion,
+    UpgradeRequired,
+    OutcomeUnknown,
+)
 _ROLE = "If the cluster has a users file, this requires the role `delete` on the stream."
 _FOREVER = Parameter("forever", "query", "Whether the stream can never be reopened.", schemas.FLAG)
 

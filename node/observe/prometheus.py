@@ -81,6 +81,7 @@ _REASONS = tuple(
         errors.QueueFull,
         errors.Overloaded,
         errors.DiskFull,
+        errors.TimestampAhead,
         errors.ShuttingDown,
     )
 )

@@ -28,6 +28,7 @@ from allsource.storage.concurrency.forwarding import (
     Blocking,
     blocking,
     constructor,
+    in_loop,
     iterating,
     parameters_of,
     wrapping,
@@ -335,6 +336,7 @@ class BlockingClient(Blocking):
         )
         return self._thread.request(call, writes=True)
 
+    observe = in_loop(Client.observe)
     append_many = blocking(Client.append_many, writes=True)
     move_marks = blocking(Client.move_marks, writes=True)
     truncate = blocking(Client.truncate, writes=True)

@@ -53,6 +53,7 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Rejected,
     ShuttingDown,
+    TimestampAhead,
     Unavailable,
     UpgradeRequired,
     WrongExpectedTag,
@@ -164,6 +165,8 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
         case OutcomeUnknown():
             call.may_have_happened |= call.writes
             return RetryAction.LATER
+        case TimestampAhead() if not asked_to_wait_s(error) and not call.may_have_happened:
+            return RetryAction.SETTLE
         case Unavailable():
             return RetryAction.LATER
         case AccessDenied() | UpgradeRequired() if call.may_have_happened:

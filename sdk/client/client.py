@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from datetime import datetime
@@ -77,6 +78,7 @@ from allsource.storage.model.append import (
     policy_request,
 )
 from allsource.storage.model.arguments import flag, whole_number
+from allsource.storage.model.clock import HybridClock, with_after
 from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
@@ -169,6 +171,7 @@ class Client:
         )
         self._compress = flag("compression", compression)
         self._tls = arguments.tls_of(tls)
+        self._clock = HybridClock(time.monotonic)
         self._dispatcher: Dispatcher | None = None
         self._dialler: Dialler | None = None
         self._process = 0
@@ -199,7 +202,9 @@ class Client:
         def unreachable() -> str:
             return dialler.reasons()
 
-        dispatcher = Dispatcher(self._inflight, learned, lambda: shut_out(dialler), unreachable)
+        dispatcher = Dispatcher(
+            self._inflight, self._clock, learned, lambda: shut_out(dialler), unreachable
+        )
         dialler = Dialler(self._config, dispatcher, changed, self._tls, self._timeout_s)
         self._dispatcher, self._dialler, self._process = dispatcher, dialler, os.getpid()
         try:
@@ -308,6 +313,11 @@ class Client:
         dispatcher = self._open_dispatcher()
         partition = partition_of_append(request, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
+
+    def observe(self, event: Event | AppendResult) -> None:
+        """Order this client's later appends after an event, or the result of an append, that another client
+        has seen. What this client reads or writes itself needs no such call."""
+        self._clock.observe(event)
 
     async def move_marks(
         self,
@@ -435,6 +445,7 @@ class Client:
         if IN_BATCH_HANDLER.get() and request.parts and not as_is:
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
             return append_each_once(request, send, compress=self._compress)
+        request = with_after(request, self._clock.seen_us)
         size = _REQUEST_BYTES + (label_bytes(request.labels) if request.labels else 0)
         for part in request.parts:
             for chunk in part.chunks:

@@ -20,6 +20,7 @@ from allsource.client.monitor import ClusterMonitor
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
+from allsource.storage.model.clock import HybridClock, newest_timestamp
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
 
 SWEEP_S = 0.02
@@ -35,11 +36,12 @@ _CLOSED = "this client was closed"
 class Dispatcher:
     """Routes and retries calls. `on_members` receives the members' addresses whenever a node reports them.
     `shut_out` returns the reason if every node rejects this client permanently, and `unreachable` says
-    why each address is not connected."""
+    why each address is not connected. `clock` learns from every response before its caller does."""
 
     def __init__(
         self,
         inflight: InflightLimit,
+        clock: HybridClock,
         on_members: Callable[[Mapping[str, Address]], None],
         shut_out: Callable[[], AllsourceError | None] = lambda: None,
         unreachable: Callable[[], str] = str,
@@ -47,6 +49,7 @@ class Dispatcher:
         self.map = LeaderCache()
         self.routes = Routes(self.map)
         self.inflight = inflight
+        self._clock = clock
         self.connected = asyncio.Event()
         """Set while at least one node is connected."""
         self._on_members = on_members
@@ -202,7 +205,7 @@ class Dispatcher:
     def answered(
         self, connection: NodeConnection, results: list[tuple[int, Result | AllsourceError]]
     ) -> None:
-        pending = connection.pending
+        pending, clock = connection.pending, self._clock
         ended = size = 0
         try:
             for id_, outcome in results:
@@ -217,6 +220,8 @@ class Dispatcher:
                 del pending[id_]  # the common case: a success that needs no interpretation
                 ended += 1
                 size += call.size
+                if (timestamp_us := newest_timestamp(outcome)) > clock.seen_us:
+                    clock.advance(timestamp_us)
                 if not call.future.done():
                     call.future.set_result(outcome)
         finally:
@@ -229,8 +234,10 @@ class Dispatcher:
         if type(outcome) is ANSWER_OF[type(call.request)]:
             if call.waits:
                 self._last_poll_replica[call.partition] = connection
+            self._clock.advance(newest_timestamp(outcome))
             self._settle(call, call.own(outcome))
         elif isinstance(outcome, AllsourceError):
+            self._clock.learn_from(outcome)
             self._failed(call, outcome, connection)
         else:
             connection.pending[id_] = call  # retried with the connection's other unanswered calls

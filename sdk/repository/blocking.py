@@ -9,7 +9,7 @@ from __future__ import annotations
 from types import TracebackType
 
 from allsource.client.blocking import BlockingSubscription
-from allsource.storage.concurrency.forwarding import Blocking, blocking, iterating, wrapping
+from allsource.storage.concurrency.forwarding import Blocking, blocking, in_loop, iterating, wrapping
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.repository import open_repository
@@ -62,6 +62,7 @@ class BlockingRepository(Blocking):
 
         return self._thread.request(count())
 
+    observe = in_loop(EventStreamRepository.observe)
     save_stream = blocking(EventStreamRepository.save_stream, writes=True)
     append_to_stream = blocking(EventStreamRepository.append_to_stream, writes=True)
     append = blocking(EventStreamRepository.append, writes=True)

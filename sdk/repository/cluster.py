@@ -44,6 +44,7 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
+from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
@@ -91,6 +92,10 @@ class _RepositoryClient(Client):
     def founding_id(self) -> str:
         """The founding id of the cluster; empty until a node has told it."""
         return self._cluster.founding_id
+
+    def use_clock(self, clock: HybridClock) -> None:
+        """Before `open`: continue with the repository's clock, which outlives its connections."""
+        self._clock = clock
 
     def feed(self, prefix: Prefix) -> Feed:
         """The source of a subscription to streams with this prefix."""
@@ -161,6 +166,7 @@ class ClusterRepository(EventStreamRepository):
             )
         self._is_entered = True
         link = self._connect()
+        link.use_clock(self._clock)
         try:
             await link.open()
         except BaseException:
@@ -211,6 +217,12 @@ class ClusterRepository(EventStreamRepository):
     ) -> AppendResult:
         """The leader applies its own limits."""
         return await self._append(partition_of_append(request, self.partition_count), request, ())
+
+    async def _append_and_notify(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
+        """The client keeps the clock, and the nodes wake the subscriptions."""
+        return await self._append(partition, request, checked)
 
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]

@@ -32,6 +32,18 @@ def blocking(
     return _derived(method, lambda thread, call: thread.request(call, writes=writes))
 
 
+def in_loop(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Blocking, _P], _T]:
+    """The form of a plain method that changes the target, and must therefore run in its loop."""
+
+    def forward(self: Blocking, /, *arguments: Any, **options: Any) -> Any:
+        async def call() -> Any:
+            return getattr(self._target, method.__name__)(*arguments, **options)
+
+        return self._thread.request(call())
+
+    return _named_like(method, forward)
+
+
 def iterating(
     method: Callable[Concatenate[Any, _P], AsyncGenerator[_T, None]], *, batch: int = 1000
 ) -> Callable[Concatenate[Blocking, _P], Iterator[_T]]:
@@ -80,6 +92,12 @@ def _derived(
         # By name, because a subclass of the target may override the method.
         return finish(self._thread, getattr(self._target, name)(*arguments, **options))
 
+    return _named_like(method, forward, returns)
+
+
+def _named_like(
+    method: Callable[..., Any], forward: Callable[..., Any], returns: str = ""
+) -> Callable[..., Any]:
     # Not `functools.wraps`: `unittest.mock` follows `__wrapped__`, and would mock a coroutine function.
     for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
         setattr(forward, attribute, getattr(method, attribute))

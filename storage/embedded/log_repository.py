@@ -204,11 +204,11 @@ class LogRepository(EventStreamRepository):
             case decided:
                 if (refusal := storage.pressure()) and refusal.applies_to(request):
                     raise refusal.as_error(partition)
-                entry = self._write(partition, decided, request.timestamp_us)
+                entry = self._write(partition, decided, request)
         await self._wait_until_durable(partition, entry.index)
         return result_of(entry.stored(0), duplicate=False)
 
-    def _write(self, partition: int, append: NewAppend, timestamp_us: int | None) -> Entry:
+    def _write(self, partition: int, append: NewAppend, request: AppendRequest) -> Entry:
         end = self._end(partition)
         term = max(end.last_term, _TERM)
         entry = make_entry(
@@ -217,7 +217,9 @@ class LogRepository(EventStreamRepository):
             term=term,
             kind=EVENTS,
             first_position=end.next_position,
-            timestamp_us=time_of_append(partition, timestamp_us, end.last_timestamp_us, self._clock_us()),
+            timestamp_us=time_of_append(
+                partition, request.timestamp_us, end.last_timestamp_us, self._now_us(), request.after_us
+            ),
             appends=[append],
         )
         self._storage.write([PartitionWrite(partition, HardState(term, "", entry.index), None, [entry])])
@@ -327,7 +329,7 @@ class LogRepository(EventStreamRepository):
             await self._wait_until_durable(partition, index)
         if not isinstance(read, ReadStream):
             await asyncio.sleep(0)  # a caller that reads in a loop must let other tasks run
-        return collected[:most]
+        return self._seen(collected[:most])
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         self._end(partition)

@@ -26,7 +26,7 @@ from datetime import datetime
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
-from time import time_ns
+from time import monotonic, time_ns
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
@@ -57,6 +57,7 @@ from allsource.storage.model.append import (
 from allsource.storage.model.arguments import describe_value, text, whole_number
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
+from allsource.storage.model.clock import AHEAD_MAX_US, HybridClock, too_far_ahead, with_after
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -64,6 +65,7 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
+    Rejected,
     StreamDeleted,
     Unavailable,
 )
@@ -138,6 +140,9 @@ class EventStreamRepository(ABC):
         self._limits = limits or Limits()
         self._appends = AppendNotifier()
         self._clock_us = clock_us
+        self._latest_us = 0
+        """The latest time that `clock_us` has shown to an append."""
+        self._clock = HybridClock(monotonic)
         self._scavenger = ScavengeScheduler(
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
         )
@@ -393,9 +398,36 @@ class EventStreamRepository(ABC):
     async def _append_and_notify(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        appended = await self._append(partition, request, checked)
+        request = with_after(request, self._clock.after_us(partition))
+        after_us = request.after_us
+        try:
+            if after_us > self._latest_us + AHEAD_MAX_US and after_us > self._now_us() + AHEAD_MAX_US:
+                raise too_far_ahead(partition, after_us, self._latest_us)
+            appended = await self._append(partition, request, checked)
+        except Rejected as error:
+            self._clock.learn_from(error)
+            raise
+        self._clock.advance(appended.timestamp_us, partition)
         self._appends.notify()
         return appended
+
+    def _now_us(self) -> int:
+        """The time for an append. The limit on observed timestamps counts from the latest such time, so a
+        clock that steps back rejects nothing."""
+        now_us = self._clock_us()
+        self._latest_us = max(self._latest_us, now_us)
+        return now_us
+
+    def observe(self, event: Event | AppendResult) -> None:
+        """Order this repository's later appends after an event, or the result of an append, that another
+        repository or client has seen. What it reads or writes itself needs no such call."""
+        self._clock.observe(event)
+
+    def _seen(self, events: list[Event]) -> list[Event]:
+        """Advance the clock past a page of one partition's events, and return the page."""
+        if events:
+            self._clock.advance(max(events[0].timestamp_us, events[-1].timestamp_us), events[0].partition)
+        return events
 
     @abstractmethod
     async def _append(

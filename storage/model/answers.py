@@ -67,16 +67,7 @@ class AppendedStream(NamedTuple):
     last_version: Natural
 
 
-class AppendResult(NamedTuple):
-    """The result of an append that is committed (in a repository: durable).
-
-    `duplicate` is true if an earlier call appended the same events; this is then the original result. An
-    automatic resend within one call does not count as a duplicate.
-
-    `tag_number` is the number of the append's last event under the `{tag}` that all its streams share, or 0
-    if they share none. Its other events have the preceding numbers. Pass it as the next `expected_tag`.
-    """
-
+class _AppendResultFields(NamedTuple):
     partition: Natural
     index: Natural  # type: ignore[assignment]  # a field, not tuple.index
     """Log index of its entry, 0 where there is no log (PostgreSQL without a cluster). In a cluster, its
@@ -86,6 +77,44 @@ class AppendResult(NamedTuple):
     streams: tuple[AppendedStream, ...]
     duplicate: bool
     tag_number: Natural = 0
+
+
+class AppendResult(_AppendResultFields):
+    """The result of an append that is committed (in a repository: durable).
+
+    `duplicate` is true if an earlier call appended the same events; this is then the original result. An
+    automatic resend within one call does not count as a duplicate.
+
+    `tag_number` is the number of the append's last event under the `{tag}` that all its streams share, or 0
+    if they share none. Its other events have the preceding numbers. Pass it as the next `expected_tag`.
+
+    `timestamp_us` is the timestamp of its events, or 0 if that is unknown. It is an attribute outside the
+    tuple, so a result that is rebuilt from the seven fields lacks it.
+    """
+
+    timestamp_us: Natural = 0
+
+    def __new__(
+        cls,
+        partition: int,
+        index: int,
+        first_position: int,
+        last_position: int,
+        streams: tuple[AppendedStream, ...],
+        duplicate: bool,
+        tag_number: int = 0,
+        timestamp_us: int = 0,
+    ) -> Self:
+        fields = (partition, index, first_position, last_position, streams, duplicate, tag_number)
+        result = new_tuple(cls, fields)
+        result.timestamp_us = timestamp_us
+        return result
+
+    def _replace(self, **changes: Any) -> Self:
+        timestamp_us = changes.pop("timestamp_us", self.timestamp_us)
+        result = super()._replace(**changes)
+        result.timestamp_us = timestamp_us
+        return result
 
     @property
     def history(self) -> int:

@@ -706,9 +706,11 @@ def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
         count = sum([part.count for part in parts])
         streams, number = _streams_of(parts), _last_tag_number(parts, count)
     last = position + count - 1
-    return new_tuple(
+    result = new_tuple(
         AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, number)
     )
+    result.timestamp_us = stored.timestamp_us
+    return result
 
 
 def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
@@ -739,9 +741,8 @@ def result_of_retry(
     the stored data is corrupt.
     """
     if not request.parts:
-        return result_of(
-            StoredAppend(stored.partition, stored.index, stored.first_position, ()), duplicate=True
-        )
+        marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
+        return result_of(marks, duplicate=True)
     parts = request.parts
     before = _by_stream([part.stream for part in stored.parts], content)
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
@@ -769,7 +770,7 @@ def result_of_retry(
     if not parts[0].stream.startswith(DELETIONS) and (
         repeated := _repeated(parts, labels, stored, content)
     ):
-        conflict.details.update(stored=repeated, index=stored.index)
+        conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
         if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
             ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
             conflict.details["last_version"] = max(ends)

@@ -265,6 +265,7 @@ class StoredAppend(NativeStruct, frozen=True, gc=False):
     index: int
     first_position: int
     parts: tuple[Part, ...]
+    timestamp_us: int
 
 
 class LocatedPart(NativeStruct, frozen=True, gc=False):
@@ -364,8 +365,9 @@ class Entry(NativeStruct, eq=False, gc=False):
         for append in self.appends[:ordinal]:
             for part in append.parts:
                 position += part.count
+        parts = self.appends[ordinal].parts
         return StoredAppend(
-            self.partition, stamped(self.index, history), position, self.appends[ordinal].parts
+            self.partition, stamped(self.index, history), position, parts, self.timestamp_us
         )
 
     def content(self, ordinal: int) -> list[list[Chunk]]:

@@ -25,6 +25,7 @@
     │       ├── QueueFull         the ingest queue is full (backpressure)
     │       ├── Overloaded        too many bytes are uncommitted, or the disk cannot keep up
     │       ├── DiskFull          the disk is full or nearly full; reads still work
+    │       ├── TimestampAhead    the writer has seen a timestamp that is too far in the future
     │       └── ShuttingDown      this node is shutting down
     ├── OutcomeUnknown            the request may have taken effect; retry with the same event ids
     └── StorageFault              the data directory cannot be used; the message says what to do
@@ -309,6 +310,15 @@ class DiskFull(Unavailable):
     """The disk is full or nearly full. Appends are rejected before a version is assigned."""
 
     code = "disk_full"
+
+
+class TimestampAhead(Unavailable):
+    """The writer has seen a timestamp that is more than 5 s ahead of the leader's clock.
+
+    A client or repository then gives that timestamp up, so the next attempt can succeed.
+    """
+
+    code = "timestamp_ahead"
 
 
 class ShuttingDown(Unavailable):

@@ -67,11 +67,14 @@ def _second(seconds: int) -> str:
     return as_datetime(seconds * 1_000_000).strftime("%Y-%m-%dT%H:%M:%S")
 
 
-def time_of_append(partition: int, given_us: int | None, newest_us: int, now_us: int) -> int:
+def time_of_append(
+    partition: int, given_us: int | None, newest_us: int, now_us: int, after_us: int = 0
+) -> int:
     """The timestamp of an append to a partition whose newest one is `newest_us`: the time that the append
-    gives, or else now. Raises `InvalidRequest` unless a given time lies between the two."""
+    gives, or else now, but later than `after_us`. Raises `InvalidRequest` unless a given time lies between
+    the newest one and now."""
     if given_us is None:
-        return max(now_us, newest_us)
+        return max(now_us, newest_us, after_us + 1)
     if given_us < max(newest_us, 1):
         fault = f"partition {partition} has reached {rfc3339(newest_us)}, and its times never decrease"
     elif given_us > now_us:

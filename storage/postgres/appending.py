@@ -142,19 +142,20 @@ class Appending:
             self.partition,
             stream,
             expected if expected >= 0 else None,
-            self.clock_us(),
+            max(self.clock_us(), self.request.after_us + 1),
             self.checked[0].count,
             *zip(*rows_of(chunks), strict=True),
         )
         if before is None:
             return None
-        position, version = before
+        position, version, timestamp_us = before
         decided = decide(self.request, self.checked, _Log({stream: version}, None, {}, {}))
         if isinstance(decided, ExpectationFailed):
             raise decided.error
         assert isinstance(decided, NewAppend), "the unique index of ids accepted the append"
         return result_of(
-            StoredAppend(self.partition, 0, position + 1, decided.append.parts), duplicate=False
+            StoredAppend(self.partition, 0, position + 1, decided.append.parts, timestamp_us),
+            duplicate=False,
         )
 
     async def _decide_then_write(self, connection: Any) -> AppendResult:
@@ -164,7 +165,7 @@ class Appending:
         assert not isinstance(decision, Unfinished), "`_Log` has the result of the whole search"
         match decision:
             case DuplicateIds(place):
-                stored, content = await self._stored(connection, place.index)
+                stored, content = await self._stored(connection, place.index, timestamp_us)
                 is_deleted = bool(content) and not any(content)
                 if is_deleted and await deleting.forget_append(
                     connection, self.partition, place.index, self.window_start_us
@@ -177,9 +178,11 @@ class Appending:
             case ExpectationFailed(error):
                 raise error
             case NewAppend() as decided:
-                new = StoredAppend(self.partition, 0, position + 1, decided.append.parts)
-                given_us = self.request.timestamp_us
-                timestamp_us = time_of_append(self.partition, given_us, timestamp_us, self.clock_us())
+                given_us, after_us = self.request.timestamp_us, self.request.after_us
+                timestamp_us = time_of_append(
+                    self.partition, given_us, timestamp_us, self.clock_us(), after_us
+                )
+                new = StoredAppend(self.partition, 0, position + 1, decided.append.parts, timestamp_us)
                 if command is not None:
                     await self._delete(connection, command, log, timestamp_us)
                 elif log.records:
@@ -234,9 +237,12 @@ class Appending:
         if moved != recording.moved_count:
             raise LostRace
 
-    async def _stored(self, connection: Any, position: int) -> tuple[StoredAppend, list[tuple[Chunk, ...]]]:
+    async def _stored(
+        self, connection: Any, position: int, newest_us: int
+    ) -> tuple[StoredAppend, list[tuple[Chunk, ...]]]:
         """The append at this position, and its content. A long one is cut off after more events than this
-        request or a batch handler's append has. An append of marks alone has no content."""
+        request or a batch handler's append has. An append of marks alone has no content. Only events keep a
+        timestamp, so an append without any gets `newest_us`, the partition's."""
         count = sum(part.count for part in self.checked)
         arguments = (self.partition, position, max(count, STREAMS_MAX))
         rows = await connection.fetch(_APPENDED, *arguments) if count else []
@@ -247,7 +253,8 @@ class Appending:
             statement = _DELETED.format(types="event_types" if has_types else "NULL")
             deleted = await connection.fetch(statement, *arguments)
         parts, content = _parts(position, events, deleted, {at: tuple(labels) for at, labels in labelled})
-        return StoredAppend(self.partition, 0, position, tuple(parts)), content
+        timestamp_us = events[0].timestamp_us if events else newest_us
+        return StoredAppend(self.partition, 0, position, tuple(parts), timestamp_us), content
 
 
 def _parts(

@@ -182,9 +182,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        appending = Appending(
-            partition, request, checked, self._clock_us, self._scavenger.window_start_us()
-        )
+        appending = Appending(partition, request, checked, self._now_us, self._scavenger.window_start_us())
         if request.labels and not self._has_label_tables:
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
@@ -294,7 +292,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         if not rows and isinstance(read, ReadStream):
             await self.get_stream_info(read.stream)
-        return events_of(rows)
+        return self._seen(events_of(rows))
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         rows = await self._pool.fetch(

@@ -120,7 +120,7 @@ WITH ended AS (
       AND ($3::bigint IS NULL OR $3 = coalesce((
           SELECT current_version FROM event_streams WHERE stream_id BETWEEN $2 AND $2
           ORDER BY stream_id LIMIT 1), 0))
-    RETURNING last_position - $5 AS position,
+    RETURNING last_position - $5 AS position, last_timestamp_us,
               timestamptz 'epoch' + last_timestamp_us * interval '1 microsecond' AS timestamp
 ), moved AS (
     INSERT INTO event_streams AS s
@@ -142,15 +142,15 @@ WITH ended AS (
          unnest($6, $7::text[], $8::bytea[], $9::bytea[], $10::smallint[], $11::boolean[], $12::boolean[])
          WITH ORDINALITY AS e (id, event_type, data, metadata, encoding, data_fits, metadata_fits, number)
 )
-SELECT position, version FROM ended, moved
+SELECT position, version, last_timestamp_us FROM ended, moved
 """
 """Locks the partition and appends events to the end of one untagged stream.
 
 The arguments are the partition, the stream, the exact expected version or NULL, the time in microseconds,
-the event count, and the columns of `rows_of`. It returns the previous last position and version. These are
-current as of the lock, because UPDATE and ON CONFLICT use a row's newest version (PostgreSQL manual,
-13.2.1). The two subqueries see only the statement's snapshot. They let most retries and conflicts skip the
-write and return no row, but guarantee nothing.
+the event count, and the columns of `rows_of`. It returns the previous last position and version, and the
+events' timestamp. These are current as of the lock, because UPDATE and ON CONFLICT use a row's newest
+version (PostgreSQL manual, 13.2.1). The two subqueries see only the statement's snapshot. They let most
+retries and conflicts skip the write and return no row, but guarantee nothing.
 """
 
 EVENT_COLUMNS = (

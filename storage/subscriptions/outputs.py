@@ -113,6 +113,7 @@ def _stored_in(conflict: EventIdConflict, request: AppendRequest) -> dict[int, A
             (AppendedStream(request.parts[number].stream, version, version),),
             duplicate=True,
             tag_number=tag_number,
+            timestamp_us=details.get("timestamp_us", 0),
         )
         for number, version, position, tag_number in details.get("stored", ())
     }

@@ -105,7 +105,9 @@ def _answer_again_for_all(self: Responder, place: Place, context: RequestContext
     if isinstance(answer, EventIdConflict):
         self.refuse(context, answer)
     else:
-        whole = StoredAppend(entry.partition, entry.index, entry.first_position, entry.parts)
+        whole = StoredAppend(
+            entry.partition, entry.index, entry.first_position, entry.parts, entry.timestamp_us
+        )
         context.finish(result_of(whole, duplicate=True))
 
 

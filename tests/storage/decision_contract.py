@@ -56,7 +56,7 @@ def drawn_seed() -> int:
 def comparable(answer: AppendResult | AllsourceError) -> Any:
     """A result in comparable form. Backends without a log return no index."""
     if isinstance(answer, AllsourceError):
-        return type(answer), answer.message, {**answer.details, "index": 0}
+        return type(answer), answer.message, {**answer.details, "index": 0, "timestamp_us": 0}
     return answer._replace(index=0)
 
 

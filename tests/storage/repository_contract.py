@@ -30,6 +30,7 @@ from allsource.storage.model.times import as_microseconds as as_us
 from allsource.storage.repository import EventStreamRepository
 from tests.foreign import foreign_event
 from tests.storage.calls_contract import CallsContract
+from tests.storage.clock_contract import ClockContract
 from tests.storage.decision_contract import DecisionContract
 from tests.storage.following_contract import FollowingContract
 from tests.storage.reading_contract import ReadingContract
@@ -39,7 +40,13 @@ from tests.storage.writing_contract import WritingContract
 
 
 class RepositoryContract(
-    ReadingContract, WritingContract, DecisionContract, TagContract, FollowingContract, CallsContract
+    ReadingContract,
+    WritingContract,
+    DecisionContract,
+    TagContract,
+    FollowingContract,
+    CallsContract,
+    ClockContract,
 ):
     """The tests that every repository must pass."""
 

@@ -20,6 +20,7 @@ from allsource.config.version import VERSION
 from allsource.node.http import json_bodies
 from allsource.node.http.bodies import JSON, MSGPACK, body_bytes_max
 from allsource.node.http.callers import Unauthorized
+from allsource.node.http.clock import CLOCK_HEADER
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
 from allsource.node.http.errors import status_of_kind
@@ -37,6 +38,19 @@ PATH = "/v1/openapi.json"
 _REF = "#/components/schemas/{name}"
 _SIGNED, _TOKEN = "nodesKey", "token"
 _PACKED: Schema = {"$ref": _REF.format(name="InMsgpack")}
+_CLOCK = Parameter(
+    CLOCK_HEADER,
+    "header",
+    "The highest value of this header in the responses so far, or the `timestamp` of an event. An append"
+    " gets a later timestamp.",
+    {"type": "string", "anyOf": [{"pattern": "^[0-9]{1,18}$"}, {"format": "date-time"}]},
+)
+_CLOCK_RETURNED = {
+    CLOCK_HEADER: {
+        "description": "The highest timestamp in the request and the response, in microseconds since 1970.",
+        "schema": {"type": "integer", "format": "int64"},
+    }
+}
 _LINK = {
     "Link": {
         "description": 'With CloudEvents: the URL of the next page (`rel="next"`), if there is one.',
@@ -186,8 +200,8 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
     entry: dict[str, Any] = {"operationId": operation.name, "summary": operation.summary}
     if operation.description:
         entry["description"] = operation.description
-    if operation.parameters:
-        entry["parameters"] = [_parameter(declared, partitions) for declared in operation.parameters]
+    if parameters := (*operation.parameters, *[_CLOCK] * operation.has_clock):
+        entry["parameters"] = [_parameter(declared, partitions) for declared in parameters]
     if operation.body is not None:
         content = _content(schemas.of(operation.body), operation.example)
         if operation.takes_cloud_events:
@@ -195,6 +209,8 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
         entry["requestBody"] = {"required": operation.requires_body, "content": content}
     answers = _error_responses(operation)
     answers |= {str(status): _answer(declared, schemas) for status, declared in operation.responses.items()}
+    for status in map(str, operation.responses if operation.has_clock else ()):
+        answers[status]["headers"] = answers[status].get("headers", {}) | _CLOCK_RETURNED
     entry["responses"] = dict(sorted(answers.items()))
     return entry
 

@@ -36,6 +36,7 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
@@ -287,10 +288,12 @@ class Batcher:
                 if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._allows_reserved:
                     self._responder.refuse(context, dot_segment_refused(part.stream))
                     return
-            if request.timestamp_us is None:
+            if request.timestamp_us is not None:
+                self._propose_with_time(backlog, decision, context, request.timestamp_us)
+            elif request.after_us < self._timestamp_us:  # the common case: the wall clock is later
                 self._join(backlog, decision, context)
             else:
-                self._propose_with_time(backlog, decision, context, request.timestamp_us)
+                self._join_after(backlog, decision, context, request.after_us)
         elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):
                 self._responder.again(backlog, decision.place, context)
@@ -359,6 +362,22 @@ class Batcher:
         else:
             self._reject_or_retry(context, refusal)
 
+    def _join_after(
+        self, backlog: PendingAppends, new: NewAppend, context: RequestContext, after_us: int
+    ) -> None:
+        """Add an append whose writer has seen a timestamp that the wall clock has not passed.
+
+        A partition that is already dated that late gains a microsecond, less than an entry takes.
+        """
+        partition, wall_us = context.partition, self._timestamp_us
+        if after_us > max(wall_us + AHEAD_MAX_US, self._replica.last_timestamp_us(partition)):
+            patience_us = (context.deadline_us - self._now) // 2
+            self._responder.refuse(context, too_far_ahead(partition, after_us, wall_us, patience_us))
+            return
+        self._join(backlog, new, context)
+        if backlog.is_open:
+            backlog.after_us = max(backlog.after_us, after_us)
+
     def _join_skipped(self, backlog: PendingAppends, context: RequestContext) -> None:
         """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""
         request = context.request
@@ -409,8 +428,9 @@ class Batcher:
             for context in contexts:
                 self._retry(context)
             return False
+        timestamp_us = max(timestamp_us or self._timestamp_us, backlog.after_us + 1)
         appends, contexts = backlog.close()
-        entry = replica.propose(partition, appends, timestamp_us or self._timestamp_us)
+        entry = replica.propose(partition, appends, timestamp_us)
         for context in contexts:
             context.out = True
         backlog.pending.append(Proposed(entry, contexts))

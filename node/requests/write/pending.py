@@ -75,7 +75,8 @@ class Proposed:
         end = min(first + count_max, len(self._contexts))
         results = []
         for ordinal in range(first, end):
-            stored = StoredAppend(entry.partition, index, position, entry.appends[ordinal].parts)
+            parts = entry.appends[ordinal].parts
+            stored = StoredAppend(entry.partition, index, position, parts, entry.timestamp_us)
             result = result_of(stored, duplicate=False)
             position = result.last_position + 1
             results.append((self._contexts[ordinal], result))
@@ -94,6 +95,7 @@ class PendingAppends:
         "_appends",
         "_contexts",
         "_size",
+        "after_us",
         "commit",
         "index",
         "is_open",
@@ -114,6 +116,8 @@ class PendingAppends:
         """Whether there is a batch that is not proposed yet."""
         self.index = 0
         """The log index that the open batch will have."""
+        self.after_us = 0
+        """The highest `AppendRequest.after_us` in the open batch."""
         self._appends: list[NewAppend] = []
         self._contexts: list[RequestContext] = []
         self._size = 0
@@ -140,7 +144,7 @@ class PendingAppends:
         """Close the open batch, and return its appends and their requests."""
         batch = self._appends, self._contexts
         self._appends, self._contexts, self._size = [], [], 0
-        self.is_open = False
+        self.is_open, self.after_us = False, 0
         return batch
 
     def drop(self, term_at: Callable[[int, int], int | None]) -> list[RequestContext]:

@@ -18,6 +18,7 @@ from allsource.cluster.protocol.log_formats import FormatReport, NoFormatCheck, 
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
+    AppendResult,
     ChunkSlice,
     FindEventId,
     Lag,
@@ -289,3 +290,10 @@ def test_protocol_3_gives_the_old_forms_no_meaning(monkeypatch: pytest.MonkeyPat
         ListStreams(3, limit=FLAG + 1),
     ):
         assert Connection().request(request)[1] == request
+
+
+def test_an_append_goes_on_without_the_clock_in_both_directions() -> None:
+    connection = Connection()
+    assert connection.request(AppendRequest(PARTS, after_us=5))[0] == plain([1, PARTS, -1, [], -1])
+    array, result = connection.reply(AppendResult(3, 4, 1, 1, (), False, timestamp_us=6))
+    assert (array, result.timestamp_us) == ([1, 3, 4, 1, 1, [], False, 0], 0)

@@ -83,14 +83,17 @@ def test_origins_are_written_as_browsers_write_them(address, tls, expected):
 async def test_a_members_page_passes_the_preflight_and_appends(http, origin):
     asked = await http.options(EVENTS, headers=page_at(origin) | PREFLIGHT)
     assert (asked.status, cors_of(asked)["Allow-Origin"]) == (204, origin)
-    needed = {"authorization", "content-type", "if-match", "last-event-id"}
+    needed = {"authorization", "content-type", "if-match", "last-event-id", "x-allsource-clock"}
     assert set(cors_of(asked)["Allow-Headers"].split(", ")) == needed
     assert {"POST", "PUT", "DELETE"} <= set(cors_of(asked)["Allow-Methods"].split(", "))
     assert "Allow-Credentials" not in cors_of(asked)
 
     answer = await http.post(EVENTS, json=APPEND, headers=page_at(origin) | TOKEN)
     assert answer.status == 201
-    assert cors_of(answer) == {"Allow-Origin": origin, "Expose-Headers": "ETag, Retry-After"}
+    assert cors_of(answer) == {
+        "Allow-Origin": origin,
+        "Expose-Headers": "ETag, Retry-After, X-Allsource-Clock",
+    }
     assert set(answer.headers.getall("Vary")) == {"Accept", "Origin"}
 
 

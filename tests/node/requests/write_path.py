@@ -71,6 +71,9 @@ class Core:
     def entry_term(self, partition: int, index: int) -> int | None:
         return self.log[index - 1].term if 0 < index <= len(self.log) else None
 
+    def last_timestamp_us(self, partition: int) -> int:
+        return self.log[-1].timestamp_us if self.log else 0
+
     def next_index(self, partition: int) -> int:
         return len(self.log) + 1
 
@@ -82,7 +85,7 @@ class Core:
             term=self.term,
             kind=EVENTS,
             first_position=sum(entry.count for entry in self.log) + 1,
-            timestamp_us=timestamp_us,
+            timestamp_us=max(timestamp_us, self.last_timestamp_us(partition)),
             appends=appends,
         )
         self.log.append(entry)
@@ -110,6 +113,7 @@ class WritePath:
         self.metrics = LockFreeMetrics()
         self.retried: list[RequestContext] = []
         self.now = 0
+        self.wall_us = 1000
         self.scheduler = Scheduler() if scheduler is None else scheduler
         self.batcher = Batcher(
             self.core,
@@ -120,7 +124,7 @@ class WritePath:
             Instruments(self.metrics),
             retry=self.retried.append,
             now_us=lambda: self.now,
-            wall_us=lambda: 1000,
+            wall_us=lambda: self.wall_us,
             scheduler=self.scheduler,
             tag_bytes_of=lambda user: tag_bytes,
         )

@@ -76,7 +76,7 @@ def test_a_stream_that_is_named_again_continues_its_versions() -> None:
         ("{t}b", 1, 1, 4),
         ("{t}a", 4, 2, 5),
     ]
-    answer = result_of(StoredAppend(0, 2, 3, decided.append.parts), duplicate=False)
+    answer = result_of(StoredAppend(0, 2, 3, decided.append.parts, 1), duplicate=False)
     assert answer.streams == (AppendedStream("{t}a", 3, 5), AppendedStream("{t}b", 1, 1))
     assert answer.tag_number == 6
     late = request(("{t}a", events(), 2), ("{t}b", events()), ("{t}a", events(), 2))
@@ -100,7 +100,7 @@ def test_the_result_has_the_number_of_the_tag_that_all_streams_share(
     log = log_with(request(("{t}z", events(2))))
     decided = ask(log, request(*[(stream, events()) for stream in streams], marks=[M]))
     assert isinstance(decided, NewAppend)
-    assert result_of(StoredAppend(0, 2, 3, decided.append.parts), duplicate=False).tag_number == number
+    assert result_of(StoredAppend(0, 2, 3, decided.append.parts, 1), duplicate=False).tag_number == number
 
 
 def test_a_part_summarizes_its_events() -> None:
@@ -359,7 +359,7 @@ def test_known_ids_with_other_content_are_a_conflict() -> None:
     event = NewEvent("T", b"1")
     log = log_with(request(("z", events(4))), request(("a", [event])))
     entry = log.entries[1]
-    listed = {"stored": [[0, 1, 5, 0]], "index": 2}
+    listed = {"stored": [[0, 1, 5, 0]], "index": 2, "timestamp_us": entry.timestamp_us}
     for other, more in (
         (request(("a", [NewEvent("T", b"2", id=event.id)])), {}),
         (request(("a", [NewEvent("U", b"1", id=event.id)])), {}),

@@ -1,0 +1,137 @@
+"""The hybrid logical clock, which dates every effect later than its causes.
+
+A writer remembers the highest timestamp that it has seen, and sends it with each append as `after_us`. The
+entry gets a later one, whatever the clock of its leader says. Ordered reading relies on that.
+
+Timestamps never decrease within a partition, so a wrong `after_us` would date all later events too. It may
+therefore be at most `AHEAD_MAX_US` ahead of the leader's *wall* clock. The limit does not count from the
+partition's newest timestamp, because repeated requests could then move that forward without bound.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.arguments import NUMBER_MAX, describe_value
+from allsource.storage.model.errors import AllsourceError, EventIdConflict, InvalidRequest, TimestampAhead
+from allsource.storage.model.events import Event
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.pages import PartitionPage, StreamPage, TagPage
+from allsource.storage.model.times import rfc3339
+
+AHEAD_MAX_US = 5_000_000
+_CREEP_US = 1_000_000
+"""A partition that is dated in the future advances by a microsecond for each entry. This allows for a
+million of them."""
+
+_AFTER_AT = AppendRequest._fields.index("after_us")
+
+
+def too_far_ahead(partition: int, after_us: int, now_us: int, patience_us: int = 0) -> TimestampAhead:
+    """The rejection of an `after_us` beyond the limit. It asks for a retry of the same request if the clock
+    catches up within `patience_us`."""
+    error = TimestampAhead(
+        f"the writer has seen the timestamp {rfc3339(after_us)}, which is"
+        f" {(after_us - now_us) / 1e6:.1f} s ahead of the clock of partition {partition}; nothing was"
+        " written. Check the clocks. An append without that timestamp can be ordered before its event",
+        partition=partition,
+        after_us=after_us,
+        now_us=now_us,
+    )
+    wait_us = after_us - now_us - AHEAD_MAX_US
+    if wait_us <= patience_us:
+        error.details["retry_after_ms"] = wait_us // 1000 + 1
+    return error
+
+
+def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
+    """The append, to be dated later than `after_us`. One that imports its own time is exempt. So are marks
+    alone, because a consumer retries them, and would hide a `TimestampAhead` from its handler."""
+    is_exempt = request.timestamp_us is not None or (request.marks and not request.parts)
+    if is_exempt or after_us <= request.after_us:
+        return request
+    fields = list(request)  # three times as fast as `_replace`
+    fields[_AFTER_AT] = after_us
+    return new_tuple(AppendRequest, fields)
+
+
+def newest_timestamp(result: object) -> int:
+    """The highest timestamp that a request's result shows, or 0. A page is in the order of time, forward or
+    backward, so its ends suffice."""
+    if type(result) is AppendResult:
+        return result.timestamp_us
+    if type(result) is StreamPage:
+        return result.updated_us
+    if (type(result) is PartitionPage or type(result) is TagPage) and result.slices:
+        return max(result.slices[0].timestamp_us, result.slices[-1].timestamp_us)
+    return 0
+
+
+class HybridClock:
+    """The highest timestamp that one writer has seen. `steady_s` is a monotonic clock, in seconds."""
+
+    __slots__ = ("_given_us", "_ignored_us", "_limit_base_us", "_partition", "_steady_s", "seen_us")
+
+    def __init__(self, steady_s: Callable[[], float]) -> None:
+        self._steady_s = steady_s
+        self.seen_us = 0
+        self._partition = -1
+        """The only partition in which `seen_us` was seen, if that is known."""
+        self._given_us = 0
+        """The value of `seen_us` after `observe` last raised it."""
+        self._ignored_us = 0
+        """Timestamps up to this one were rejected, and are ignored while they are beyond the limit."""
+        self._limit_base_us = 0
+        """The limit of the leader that rejected them, minus the monotonic clock."""
+
+    def advance(self, timestamp_us: int, partition: int = -1) -> None:
+        """Note a timestamp in a response."""
+        if timestamp_us > self.seen_us:
+            if timestamp_us > self._ignored_us or timestamp_us <= self._limit_base_us + self._steady_us():
+                self.seen_us, self._partition = timestamp_us, partition
+        elif timestamp_us == self.seen_us and partition != self._partition:
+            self._partition = -1
+
+    def observe(self, seen: object) -> None:
+        """Note an event or an append's result that another writer has seen. Raises `InvalidRequest`."""
+        timestamp_us = seen.timestamp_us if isinstance(seen, Event | AppendResult) else None
+        if type(timestamp_us) is not int or not 0 <= timestamp_us <= NUMBER_MAX:
+            raise InvalidRequest(
+                f"observe takes an Event or an AppendResult with its timestamp, not {describe_value(seen)}"
+            )
+        if timestamp_us > self.seen_us:
+            self.seen_us = self._given_us = timestamp_us
+        if timestamp_us == self.seen_us:
+            self._partition = -1
+
+    def after_us(self, partition: int) -> int:
+        """The least `after_us` that orders an append to this partition. Positions order the events of one
+        partition, so these may share a timestamp."""
+        return 0 if partition == self._partition else self.seen_us
+
+    def learn_from(self, error: AllsourceError) -> None:
+        """Note what a rejection says about time. A conflict of ids can confirm that events are stored."""
+        match error, error.details:
+            case EventIdConflict(), {"timestamp_us": int(timestamp_us)}:
+                self.advance(timestamp_us)
+            case TimestampAhead(), {"retry_after_ms": _}:
+                pass
+            case TimestampAhead(), {"after_us": int(after_us), "now_us": int(now_us)}:
+                self._give_up(after_us, now_us)
+
+    def _give_up(self, after_us: int, now_us: int) -> None:
+        """Give up an `after_us` that is too far ahead of a leader's time, and continue from that time.
+
+        If the store itself holds such timestamps, the next read would bring them back, and every append
+        after a read would fail. So they are ignored until the leader's clock has caught up with them.
+        """
+        if after_us != self._given_us:
+            self._ignored_us = max(self._ignored_us, after_us + _CREEP_US)
+            self._limit_base_us = now_us + AHEAD_MAX_US - self._steady_us()
+        if now_us + AHEAD_MAX_US < self.seen_us <= max(after_us, self._ignored_us):
+            self.seen_us, self._partition = now_us, -1
+
+    def _steady_us(self) -> int:
+        return int(self._steady_s() * 1e6)
