@@ -184,13 +184,11 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
     if append := schemas.get(json_bodies.Append.__name__):
         append["properties"]["marks"]["maxItems"] = MARKS_MAX
         append["properties"]["partition"]["maximum"] = partitions - 1
-        append["anyOf"] = [
-            {"required": ["streams"], "properties": {"streams": {"minItems": 1}}},
-            {
-                "required": ["marks", "partition"],
-                "properties": {"marks": {"minItems": 1}, "partition": {"type": "integer"}},
-            },
-        ]
+        append["if"] = {"properties": {"streams": {"maxItems": 0}}}  # not `anyOf`: see `either`
+        append["then"] = {
+            "required": ["marks", "partition"],
+            "properties": {"marks": {"minItems": 1}, "partition": {"type": "integer"}},
+        }
     if skip := schemas.get(Skip.__name__):
         skip["properties"]["partition"]["maximum"] = partitions - 1
     return schemas
