@@ -28,6 +28,7 @@ nav:
       - Append and scan in bulk: guides/bulk.md
       - Read events: guides/reading.md
       - Tags and marks: guides/tags-and-marks.md
+      - Labels: guides/labels.md
       - Conditions: guides/conditions.md
       - Subscriptions: guides/subscriptions.md
       - Consumer groups: guides/consumer-groups.md

@@ -43,6 +43,7 @@ _SECTIONS = {
     "Write and read events": {
         "append": "basic:append",
         "read": "basic:read",
+        "find": "find:find",
         "streams": "streams:streams",
         "tail": "transfer.tail:tail",
         "groups": "groups:groups",

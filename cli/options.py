@@ -12,11 +12,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Any, TypeVar
 
 import click
 
 from allsource.cli.output import note, require_terminal
+from allsource.storage.model.times import TIME_FORMS, read_time
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -67,8 +69,8 @@ def confirm(question: str) -> None:
 
 
 class LiteralName(click.types.StringParamType):
-    """A prefix or a tag. Grants write a prefix as `order-*`, but a stream id may contain `*`, so here it
-    only matches itself."""
+    """A prefix, tag or label. Grants write a prefix as `order-*`, but a stream id may contain `*`, so here
+    it only matches itself."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -82,7 +84,15 @@ class LiteralName(click.types.StringParamType):
         return text
 
 
-PREFIX, TAG = LiteralName("prefix"), LiteralName("tag")
+PREFIX, TAG, LABEL = LiteralName("prefix"), LiteralName("tag"), LiteralName("label")
+
+
+def time_of(ctx: click.Context, param: click.Parameter, text: str | None) -> datetime | None:
+    """The callback of an option that takes a time."""
+    try:
+        return None if text is None else read_time(text)
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not {TIME_FORMS}") from None
 
 
 class NewPath(click.Path):

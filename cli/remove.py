@@ -6,16 +6,17 @@ the members' versions first, so a missing right on any stream stops the command 
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import click
 
+from allsource.cli.find import PREVIEW_STREAMS, erase_by_label
 from allsource.cli.loop import run_loop
 from allsource.cli.numbers import ranges
 from allsource.cli.options import (
+    LABEL,
     NOTHING_CHANGED,
     PREFIX,
     TAG,
@@ -28,6 +29,7 @@ from allsource.cli.output import echo_json, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.client import Client
+from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model import deletions
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import (
@@ -41,14 +43,9 @@ from allsource.storage.model.expected import NEVER_MET, Expectation
 from allsource.storage.model.partition import check_beginning, check_tag, partition_of_tag, tag_of
 from allsource.storage.model.printable import pluralize, printable
 
-PREVIEW_STREAMS = 20
-"""How many streams the preview lists, except with `--dry-run`."""
 _VERSION = click.IntRange(1, NUMBER_MAX)
 _DONE = {"delete": "deleted", "truncate": "deleted", "erase": "erased"}
-IN_FLIGHT = 32
 _PAGE = 1000
-
-_T = TypeVar("_T")
 
 
 def _once(context: click.Context, option: click.Parameter, values: Sequence[Any]) -> Any:
@@ -126,13 +123,27 @@ def truncate(before: int, **options: Any) -> int:
     multiple=True,
     help="Only this event; repeatable. All events by default.",
 )
-def erase(versions: tuple[int, ...], **options: Any) -> int:
-    """Erase the data and metadata of events.
+@click.option(
+    "--label",
+    "labels",
+    type=LABEL,
+    multiple=True,
+    help="All events with this label, in any stream; if repeated, with all of them.",
+)
+def erase(versions: tuple[int, ...], labels: tuple[str, ...], **options: Any) -> int:
+    """Erase the data, metadata and labels of events.
 
     Shows what it will remove, and asks. The events keep their ids, types and versions, and the streams keep
     their names. Without --version, a stream that gets new events after the preview is left unchanged, and
-    the exit status is 1.
+    the exit status is 1. --label searches the streams that you may read. After an interruption, repeat it.
     """
+    if labels:
+        others = [options.pop(name) for name in ("stream", "prefix", "tag", "expected_version")]
+        if versions or others.count(None) < len(others):
+            raise click.UsageError(
+                "--label cannot be combined with STREAM, --prefix, --tag, --version or --expected-version"
+            )
+        return erase_by_label(labels=labels, **options)
     return _remove(RemovalCommand("erase", versions=tuple(sorted(set(versions))) or None), **options)
 
 
@@ -327,7 +338,7 @@ async def plan(client: Client, selection: StreamSelection, removal: RemovalComma
         progress.passed(1, (progress.events + 1) / len(first_versions))
 
     try:
-        await _for_each(first_versions, check)
+        await for_each(first_versions, check)
     finally:
         progress.end()
     return sorted(steps, key=lambda step: step.stream)
@@ -350,7 +361,7 @@ async def carry_out(client: Client, steps: list[StreamChange]) -> None:
         progress.passed(1, (progress.events + 1) / len(steps))
 
     try:
-        await _for_each(steps, take)
+        await for_each(steps, take)
     finally:
         progress.end()
 
@@ -437,21 +448,3 @@ async def _of_tag(client: Client, tag: str) -> dict[str, int]:
                 first_versions.setdefault(event.stream, event.version)
             start = page.next_from
     return first_versions
-
-
-async def _for_each(items: Iterable[_T], act: Callable[[_T], Awaitable[None]]) -> None:
-    """Act on several items at a time. After an error, finish those in flight, and raise it."""
-    remaining, errors = iter(items), list[AllsourceError]()
-
-    async def work() -> None:
-        for item in remaining:
-            if errors:
-                return
-            try:
-                await act(item)
-            except AllsourceError as error:
-                errors.append(error)
-
-    await asyncio.gather(*(work() for _ in range(IN_FLIGHT)))
-    if errors:
-        raise errors[0]

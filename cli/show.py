@@ -1,7 +1,8 @@
 """Formats an event as a line of text, or as the JSON object of the HTTP API.
 
 Both formats keep JSON data as written, digit for digit, because parsing could change it. The text format
-escapes unprintable characters; the JSON format is pure ASCII.
+escapes unprintable characters, and has a last column for the labels of an event that has any. The JSON
+format is pure ASCII.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ def _line(begin: str, event: Event) -> str:
     data = printable(text) if text is not None else f"base64:{base64.b64encode(event.data).decode()}"
     if event.erased:
         data = "(erased)"
-    return "\t".join((begin, rfc3339(event.timestamp_us), printable(event.type), data))
+    labels = [printable(json.dumps(event.labels, ensure_ascii=False))] if event.labels else []
+    return "\t".join((begin, rfc3339(event.timestamp_us), printable(event.type), data, *labels))
 
 
 def event_json(event: Event) -> str:
@@ -55,6 +57,7 @@ def event_json(event: Event) -> str:
         **({"tag": tag_of(event.stream), "tag_number": event.tag_number} if event.tag_number else {}),
         "type": event.type,
         "timestamp": rfc3339(event.timestamp_us),
+        **({"labels": event.labels} if event.labels else {}),
         **({"erased": True} if event.erased else {}),
     }
     members = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in fields.items()]

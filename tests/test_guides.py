@@ -141,3 +141,9 @@ async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
         assert db.execute("select paid from totals").fetchall() == [(42,)]
     finally:
         db.close()
+
+
+async def test_labels(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+    for snippet in snippets("labels"):
+        await run(snippet, names)
+        assert capsys.readouterr().out.splitlines() == re.findall(r"print\(.*\)  # (.*)", snippet)

@@ -17,6 +17,8 @@ from allsource.cluster.protocol.requests import (
     ClusterView,
     DescribeCluster,
     FindEventId,
+    FindEvents,
+    FoundPage,
     ListStreams,
     MarkState,
     PartitionPage,
@@ -70,6 +72,10 @@ class ToyStore:
                 return self.list_streams(request)
             case FindEventId():
                 return PartitionPage(request.partition, 0, 0, False, ())
+            case FindEvents():
+                return FoundPage(
+                    request.partition, 0, 0, 0, request.forward, (), (), request.scope is not None
+                )
             case ReadStats():
                 return self.read_stats(request)
             case DescribeCluster():

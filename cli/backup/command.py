@@ -23,6 +23,7 @@ from allsource.cli.options import (
     confirm,
     dry_run_option,
     json_option,
+    time_of,
     yes_option,
 )
 from allsource.cli.output import echo_json, echo_table, note, say
@@ -30,7 +31,7 @@ from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time, rfc3339
+from allsource.storage.model.times import as_microseconds, rfc3339
 
 _destination = click.argument("destination", metavar="DEST")
 _AGE_METRIC = re.compile(rb"^allsource_backup_age_seconds(?:\{.*\})? ([0-9][0-9.e+-]*)$", re.MULTILINE)
@@ -238,11 +239,9 @@ def _warn_of_archived(subject: str, archived: Mapping[str, Archival]) -> None:
 
 
 def microseconds_of(ctx: click.Context, param: click.Parameter, text: str | None) -> int | None:
-    """The callback of an option that takes a time."""
-    try:
-        return None if text is None else as_microseconds(read_time(text))
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not {TIME_FORMS}") from None
+    """Like `time_of`, in microseconds since 1970."""
+    moment = time_of(ctx, param, text)
+    return None if moment is None else as_microseconds(moment)
 
 
 @backup.command()

@@ -33,6 +33,8 @@ from allsource.cluster.protocol.requests import (
     DescribeCluster,
     Failure,
     FindEventId,
+    FindEvents,
+    FoundPage,
     GroupHeartbeat,
     Lag,
     ListStreams,
@@ -89,6 +91,7 @@ class Op(IntEnum):
     ON_BEHALF = 12
     READ_LAG = 13
     FIND_EVENT_ID = 14
+    FIND_EVENTS = 15
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -125,6 +128,7 @@ REQUESTS = (
     _request(Op.PING, Ping, required=0),
     _request(Op.READ_LAG, ReadLag, required=8),
     _request(Op.FIND_EVENT_ID, FindEventId, required=5),
+    _request(Op.FIND_EVENTS, FindEvents, required=12),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -141,6 +145,7 @@ RESULTS = (
     _result(Op.READ_STATS, StatsPage, required=7),
     _result(Op.PING, Pong, required=0),
     _result(Op.READ_LAG, Lag, required=4),
+    _result(Op.FIND_EVENTS, FoundPage, required=8),
 )
 
 LAYOUTS = {layout.cls: layout for layout in (*REQUESTS, *RESULTS)}

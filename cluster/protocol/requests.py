@@ -26,6 +26,8 @@ from allsource.storage.model.answers import parse_token as parse_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
 from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.finding import FindEvents as FindEvents
+from allsource.storage.model.finding import FoundPage as FoundPage
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.packing import Natural, new_tuple
 from allsource.storage.model.pages import ROWS_MAX, Types
@@ -152,7 +154,7 @@ class FindEventId(NamedTuple):
     token: str = ""
 
 
-LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag | FindEventId
+LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag | FindEventId | FindEvents
 """The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | GroupHeartbeat
 
@@ -306,6 +308,7 @@ Result = (
     | StreamPage
     | PartitionPage
     | TagPage
+    | FoundPage
     | MarkState
     | StreamsPage
     | StatsPage

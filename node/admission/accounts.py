@@ -15,6 +15,8 @@ from collections.abc import Callable, Hashable
 from allsource.cluster.budgets.rate import TokenBucket
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    FindEvents,
+    FoundPage,
     PageRead,
     PartitionPage,
     Request,
@@ -96,7 +98,7 @@ class Accounts:
         if limits.events_per_s is None and limits.bytes_per_s is None:
             return reply
         events, size = _of_request(request)
-        if not events and not isinstance(request, PageRead):
+        if not events and not isinstance(request, PageRead | FindEvents):
             return reply
         account = self._accounts.setdefault(name, _Account())
         account.apply_limits(limits, self._now_us())
@@ -106,7 +108,7 @@ class Accounts:
             return reply
 
         def charged(outcome: Result | AllsourceError) -> None:
-            if isinstance(outcome, StreamPage | PartitionPage | TagPage) and outcome.slices:
+            if isinstance(outcome, StreamPage | PartitionPage | TagPage | FoundPage) and outcome.slices:
                 account.charge(
                     sum([piece.take for piece in outcome.slices]),
                     sum([len(piece.chunk.data) for piece in outcome.slices]),

@@ -18,6 +18,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     DescribeCluster,
     FindEventId,
+    FindEvents,
     GroupHeartbeat,
     ListStreams,
     OnBehalf,
@@ -36,6 +37,7 @@ from allsource.node.admission.users import User
 from allsource.storage.model.append import deletion_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
+from allsource.storage.model.finding import Scope
 from allsource.storage.model.groups import group_owning, owner_of_mark
 from allsource.storage.model.partition import (
     DELETIONS,
@@ -66,6 +68,19 @@ def refusal(user: User, request: Request) -> AccessDenied | None:
         return None
     lack = CHECKS[type(request)](user.rights, request)
     return None if lack is None else denied(user, lack)
+
+
+def scoped(user: User, request: FindEvents) -> FindEvents:
+    """The search, limited to the streams that the user may read by their names or under their tags.
+
+    The replica applies the scope. If the page were redacted afterwards, its end would reveal where the
+    hidden events are.
+    """
+    streams, tags = user.rights.read_streams, user.rights.read_tags
+    if streams.covers_all() or (request.tag and tags.covers(request.tag)):
+        return request._replace(scope=None)
+    scope = Scope(tuple(streams.whole), streams.beginnings, tuple(tags.whole), tags.beginnings)
+    return request._replace(scope=scope)
 
 
 def denied(user: User, lack: MissingGrant) -> AccessDenied:
@@ -221,6 +236,11 @@ def _read_anything(rights: Rights, request: FindEventId) -> MissingGrant | None:
     return None if rights.roles & {"read", "ops"} else MissingGrant("read")
 
 
+def _find(rights: Rights, request: FindEvents) -> MissingGrant | None:
+    """`scoped` limits the search to what the user may read."""
+    return None if "read" in rights.roles else MissingGrant("read")
+
+
 def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
     return None if rights.read_tags.covers(request.tag) else MissingGrant("read", "tag", request.tag)
 
@@ -261,6 +281,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     ReadStats: _read_stats,
     ReadLag: _read_lag,
     FindEventId: _read_anything,
+    FindEvents: _find,
     DescribeCluster: _allow_any_user,
     Ping: _allow_any_user,
     PassOn: _for_nodes,

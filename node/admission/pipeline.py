@@ -18,9 +18,9 @@ from typing import Protocol
 from weakref import WeakValueDictionary
 
 from allsource.cluster.budgets.fair_share import FairShares, UserWindow
-from allsource.cluster.protocol.requests import AppendRequest, Request, Result
+from allsource.cluster.protocol.requests import AppendRequest, FindEvents, Request, Result
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.authorization import refusal
+from allsource.node.admission.authorization import refusal, scoped
 from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User
 from allsource.node.observe.audit import Audit
@@ -89,6 +89,8 @@ class Admission:
             try:
                 if (denied := refusal(user, request)) is not None:
                     raise denied
+                if type(request) is FindEvents:
+                    request = scoped(user, request)
                 reply = self.accounts.admit(name, request, redacting(user, request, reply))
             except AllsourceError as error:
                 self.refused(error)

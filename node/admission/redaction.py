@@ -78,7 +78,9 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     if isinstance(outcome, PartitionPage):
         slices = outcome.slices
         if any(map(_is_hidden, slices)):
-            return outcome._replace(slices=tuple(map(_blank, slices)))
+            hidden = {piece.first_position for piece in slices if _is_hidden(piece)}
+            labels = tuple([row for row in outcome.labels if row[0] not in hidden])
+            return outcome._replace(slices=tuple(map(_blank, slices)), labels=labels)
     elif isinstance(outcome, StreamsPage):
         visible = [info for info in outcome.infos() if info.stream[:1] != SYSTEM_PREFIX]
         next_after = (

@@ -37,6 +37,7 @@ from allsource.node.http.guards import (
     preflight_response,
 )
 from allsource.node.http.ids import IdRoutes
+from allsource.node.http.labels import LabelRoutes
 from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
@@ -145,6 +146,7 @@ def make_app(
         WriteRoutes(*shared),
         ReadRoutes(*shared),
         IdRoutes(*shared),
+        LabelRoutes(*shared),
         subscriptions,
         GroupRoutes(*shared),
         RetentionRoutes(*shared, audit, retention, peers),

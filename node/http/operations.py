@@ -56,6 +56,8 @@ class Parameter(NamedTuple):
     schema: Schema
     example: Any = None
     """None: none is shown."""
+    is_required: bool = False
+    """Whether a query parameter must be given."""
 
     @property
     def is_list(self) -> bool:

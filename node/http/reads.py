@@ -30,14 +30,17 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import (
     CONSISTENCY,
+    DIRECTION,
     ID,
     LIMIT,
     NOT_TYPES,
     PARTITION,
     PREFIX,
     PREFIXES,
+    QUERY,
     STREAM,
     TIMEOUTS,
+    TIMES,
     TYPES,
     Query,
     mark_in,
@@ -50,6 +53,7 @@ from allsource.node.http.submission import ServiceRoutes, effort_of
 from allsource.storage.model.errors import HistoryChanged, NotFound, StreamDeleted
 from allsource.storage.model.pages import PageRead, addressed_partition, read_from
 from allsource.storage.model.partition import partition_of, partitions_of
+from allsource.storage.model.queries import with_query
 
 STREAMS_MAX = 1000
 """The most streams in one page of a list."""
@@ -58,13 +62,6 @@ _P = TypeVar("_P", StreamPage, PartitionPage, TagPage)
 
 _TAG_NAME = Parameter("tag", "path", "The `{tag}` in the streams' ids, without braces.", schemas.TAG, "ada")
 _MARK = Parameter("name", "path", "The mark's name, percent-encoded.", schemas.NAME, "payments")
-_DIRECTION = Parameter(
-    "direction", "query", "The order of the page.", schemas.choice("forward", "backward")
-)
-_TIMES = (
-    Parameter("since", "query", "No events before this time.", schemas.MOMENT),
-    Parameter("until", "query", "No events after this time.", schemas.MOMENT),
-)
 _AS_OF = Parameter("as_of", "query", "Read the stream as it was at this time.", schemas.MOMENT)
 _LISTED = (
     PREFIX._replace(about="Only streams whose ids have this prefix.", example="order-"),
@@ -130,7 +127,7 @@ class ReadRoutes(ServiceRoutes):
             )
         },
         errors=_STREAM_ERRORS,
-        parameters=(STREAM, ID, _from("version"), LIMIT, _DIRECTION, _AS_OF, *_FILTERED),
+        parameters=(STREAM, ID, _from("version"), LIMIT, DIRECTION, _AS_OF, *_FILTERED),
     )
     async def read_stream(self, request: web.Request) -> web.Response:
         """Read a page of a stream.
@@ -196,9 +193,9 @@ class ReadRoutes(ServiceRoutes):
             PARTITION,
             _from("position")._replace(example=2),
             LIMIT,
-            _DIRECTION,
+            DIRECTION,
             PREFIXES,
-            *_TIMES,
+            *TIMES,
             *_FILTERED,
         ),
     )
@@ -254,10 +251,11 @@ class ReadRoutes(ServiceRoutes):
             ID._replace(schema=_TAG_NAME.schema),
             _from("number"),
             LIMIT,
-            _DIRECTION,
+            DIRECTION,
             *CONSISTENCY,
             TYPES._replace(example=["Noted"]),
             NOT_TYPES,
+            QUERY,
             *TIMEOUTS,
         ),
     )
@@ -289,6 +287,8 @@ class ReadRoutes(ServiceRoutes):
             local=query.is_local(),
             token=query.token(addressed_partition(read, self.partitions)),
         )
+        if isinstance(read, ReadTag) and (items := query.matches()) is not None:
+            read = with_query(read, items)
         page = await self.call(request, read, kind)
         form = responses.form_of(request)
         render = partial(responses.page_body, form, page, read)

@@ -24,6 +24,7 @@ from allsource.cluster.protocol.requests import (
     PageRead,
     PartitionPage,
     ReadPartition,
+    ReadTag,
     StreamPage,
     TagPage,
     make_token,
@@ -44,6 +45,7 @@ from allsource.node.http.shapes import (
 )
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.events import BINARY, Event
+from allsource.storage.model.finding import matching_events, seen_up_to
 from allsource.storage.model.json_text import is_json
 from allsource.storage.model.pages import Page
 from allsource.storage.model.partition import SYSTEM_PREFIX, is_unlisted, tag_of
@@ -188,6 +190,9 @@ def page_body(form: str, page: Page, asked: PageRead) -> bytes:
     fields["next_from"] = page.next_from or None
     if page.deleted:
         fields["deleted"] = page.deleted
+    if isinstance(asked, ReadTag) and asked.query is not None:
+        fields["last_number"] = seen_up_to(asked, fields["last_number"], page.next_from)
+        return events_body(form, fields, matching_events(asked, page.events()))
     return events_body(form, fields, _wanted(page, asked))
 
 
@@ -224,6 +229,8 @@ def event_json(event: Event) -> bytes:
         metadata = event.metadata
     elif event.metadata:
         metadata, extra = _base64(event.metadata), extra + b',"metadata_encoding":"base64"'
+    if event.labels:
+        extra += f',"labels":[{",".join(map(_quote, event.labels))}]'.encode()
     tag = ""
     if event.tag_number:
         tag = f'"tag":{_quote(tag_of(event.stream))},"tag_number":{event.tag_number},'
@@ -254,6 +261,8 @@ def _event_map(event: Event) -> dict[str, Any]:
     }
     if event.tag_number:
         fields["tag"], fields["tag_number"] = tag_of(event.stream), event.tag_number
+    if event.labels:
+        fields["labels"] = event.labels
     if event.erased:
         fields["data"], fields["erased"] = None, True
     elif event.encoding != BINARY and is_json(event.data):

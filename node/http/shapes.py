@@ -81,6 +81,7 @@ class StoredEvent(TypedDict):
     timestamp: _Time
     data: Annotated[Any, Meta(description="Exactly as written; a string if `encoding` is present.")]
     metadata: Annotated[Any, Meta(description="Null if the event has no metadata.")]
+    labels: NotRequired[Annotated[list[str], Meta(description="Absent if the event has no labels.")]]
     erased: NotRequired[
         Annotated[
             bool, Meta(description="Data and metadata were erased.", extra_json_schema={"const": True})
@@ -154,7 +155,13 @@ class TagPage(TypedDict):
 
     tag: str
     partition: _Partition
-    last_number: Annotated[int, Meta(ge=0, description="The number of the tag's newest event, or 0.")]
+    last_number: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="The number of the tag's newest event, or 0. With `query`, the last one covered.",
+        ),
+    ]
     next_from: _NextFrom
     deleted: NotRequired[_Deleted]
     events: list[StoredEvent]

@@ -11,6 +11,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ClusterView,
+    FoundPage,
     MarkState,
     PartitionPage,
     Request,
@@ -32,9 +33,11 @@ from allsource.storage.model.errors import AllsourceError, Overloaded
 EVENT_ENVELOPE_BYTES = 300
 """Response bytes per event, besides its data."""
 
-Page = StreamPage | PartitionPage | TagPage
+Page = StreamPage | PartitionPage | TagPage | FoundPage
 
-_R = TypeVar("_R", AppendResult, StreamPage, PartitionPage, TagPage, MarkState, StreamsPage, ClusterView)
+_R = TypeVar(
+    "_R", AppendResult, StreamPage, PartitionPage, TagPage, FoundPage, MarkState, StreamsPage, ClusterView
+)
 
 
 @dataclass

@@ -22,8 +22,10 @@ from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
+    FindEvents,
     PageRead,
     ReadRequest,
+    ReadTag,
     Result,
 )
 from allsource.storage.model.append import settles as _settles
@@ -122,6 +124,10 @@ MARK_BYTES = 256
 
 TYPE_BYTES = 64
 """Approximate memory of one event type in a read's filter, without its characters."""
+
+
+def _size_of(names: Sequence[str]) -> int:
+    return sum([len(name) + TYPE_BYTES for name in names])
 
 
 class Stage(Enum):
@@ -235,9 +241,14 @@ class RequestContext:
                 if request.history is not None:
                     self.history, self.follows = request.history, True
                 if request.types or request.not_types:
-                    self.size += sum(
-                        [len(type_) + TYPE_BYTES for type_ in request.types + request.not_types]
-                    )
+                    self.size += _size_of(request.types + request.not_types)
+            if isinstance(request, ReadTag):
+                for item in request.query or ():
+                    self.size += _size_of(item.labels + item.types)
+            elif isinstance(request, FindEvents):
+                self.size += _size_of(request.labels + request.types + request.not_types)
+                for names in request.scope or ():
+                    self.size += _size_of(names)
 
     def finish(self, result: Result | AllsourceError) -> None:
         """Send the response. Later calls, such as for a result that arrives after the deadline, do nothing.

@@ -28,6 +28,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     ClusterView,
     DescribeCluster,
+    FindEvents,
     GroupHeartbeat,
     ListStreams,
     OnBehalf,
@@ -57,6 +58,7 @@ from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.groups import check_group, stream_of_group
+from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import (
     DELETIONS,
     POLICY_STREAM,
@@ -380,7 +382,11 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
         return partition_of(request.stream, partition_count)
     if isinstance(request, ReadTag):
         check_tag(request.tag)
+        for item in request.query or ():
+            Match(item.labels, item.types)  # decoding has checked only the types and lengths
         return partition_of_tag(request.tag, partition_count)
+    if isinstance(request, FindEvents):
+        _check_find(request, partition_count)
     if isinstance(request, GroupHeartbeat):
         return _partition_of_beat(request, partition_count)
     if isinstance(request, ReadMark):
@@ -395,6 +401,16 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
     if request.partition not in listed:
         raise InvalidRequest(f"partition {request.partition} is out of range: 0 to {partition_count - 1}")
     return request.partition
+
+
+def _check_find(request: FindEvents, partition_count: int) -> None:
+    if not request.query[0].labels:
+        raise InvalidRequest("a search by label needs at least one label")
+    _check_types(request.not_types)
+    if request.tag:
+        check_tag(request.tag)
+        if partition_of_tag(request.tag, partition_count) != request.partition:
+            raise InvalidRequest(f"tag {request.tag!r} is not in partition {request.partition}")
 
 
 def _check_types(types: Sequence[str]) -> None:

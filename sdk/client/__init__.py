@@ -81,6 +81,7 @@ from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.group_records import GroupFailure
+from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [
@@ -113,6 +114,7 @@ __all__ = [
     "HandlerFailed",
     "HistoryChanged",
     "InvalidRequest",
+    "LabelErasure",
     "Mark",
     "MarkRefused",
     "MarkState",

@@ -342,6 +342,7 @@ class BlockingClient(Blocking):
     truncate = blocking(Client.truncate, writes=True)
     delete = blocking(Client.delete, writes=True)
     erase = blocking(Client.erase, writes=True)
+    erase_by_label = blocking(Client.erase_by_label, writes=True)
     set_retention = blocking(Client.set_retention, writes=True)
     resume_retention = blocking(Client.resume_retention, writes=True)
 
@@ -357,6 +358,7 @@ class BlockingClient(Blocking):
     cluster = blocking(Client.cluster)
 
     stream = iterating(Client.stream)
+    find = iterating(Client.find)
     scan = iterating(Client.scan)
     scan_pages = iterating(Client.scan_pages, batch=1)
 

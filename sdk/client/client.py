@@ -83,9 +83,9 @@ from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.labels import Condition
+from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.partition import POLICY_STREAM, partition_of, partitions_of
+from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import Consistency
 from allsource.storage.model.retention import (
@@ -98,8 +98,10 @@ from allsource.storage.model.retention import (
 )
 from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import OrderedScan, subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
+from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 
 PACKED_PAGE_EVENTS = 4000
@@ -108,6 +110,7 @@ node's work for each event."""
 
 DEFAULT_BACKOFF = Backoff()
 
+_TAG_LIMIT = queries.DefaultLimit(100)
 _REQUEST_BYTES = 256
 _READ_BYTES = 16_384
 _T = TypeVar("_T")
@@ -374,6 +377,20 @@ class Client:
         """Remove the data and metadata of these versions, or of all. The events remain, as `erased`."""
         return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
 
+    async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
+        """Erase all events that `find` returns for these labels, or only count them with `dry_run`.
+
+        Raises `AccessDenied` before the first change if the user may not erase one of them. The streams are
+        then changed one at a time. If that stops, it raises `OutcomeUnknown`, and it is safe to repeat it.
+        """
+        return await searches.erase_by_label(
+            queries.find_read(labels),
+            self._partition_count(),
+            partial(paging.search_page, self._send),
+            lambda stream, versions, expected: self.erase(stream, versions, expected_version=expected),
+            dry_run=flag("dry_run", dry_run),
+        )
+
     async def retention(self, *, timeout_s: float | None = None) -> list[RetentionPolicy]:
         """Return the cluster's retention policies."""
         return list((await self._policies(timeout_s)).policies)
@@ -577,7 +594,8 @@ class Client:
         tag: str,
         *,
         from_number: int | None = None,
-        limit: int | None = 100,
+        limit: int | None = _TAG_LIMIT,
+        query: Match | Iterable[Match] | None = None,
         backward: bool = False,
         types: Types = (),
         not_types: Types = (),
@@ -590,11 +608,52 @@ class Client:
 
         The read starts at `from_number`, by default at the first event (the newest, if `backward`). The
         other arguments are as in `read_stream`. An unused tag has no events, and its last number is 0.
+
+        A `query` selects the events that match any of its items, and that are not erased. The default is
+        then no limit, and the result is shorter than `limit` only at the end. Pass its `last_number` as the
+        `after` of a `Condition`.
         """
-        size = queries.limit_of(limit)
-        read = queries.tag_read(tag, from_number, size, backward, types, not_types, consistency, token)
-        send = self._sender(timeout_s)
-        return await paging.collect(read, send, unpacking.tag_events, one_page=limit is not None)
+        limit = queries.tag_limit(limit, query)
+        size, send = queries.limit_of(limit), self._sender(timeout_s)
+        read = queries.tag_read(
+            tag, from_number, size, backward, types, not_types, consistency, token, query
+        )
+        if query is None:
+            return await paging.collect(read, send, unpacking.tag_events, one_page=limit is not None)
+        events = await searches.read_matching(read, partial(paging.search_page, send))
+        partition = partition_of_tag(tag, self._partition_count())
+        return TagEvents(tag, partition, list(events), events.last_number, events.next_from)
+
+    def find(
+        self,
+        labels: Iterable[str],
+        *,
+        types: Types = (),
+        not_types: Types = (),
+        tag: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        backward: bool = False,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        page: int = PAGE_EVENTS,
+    ) -> AsyncGenerator[Event, None]:
+        """Iterate over up to `limit` events that have all the `labels`, from all partitions, in timestamp
+        order. Deleted and erased events have no labels. Streams that the user may not read are left out.
+
+        With `tag`, it asks one partition for the events under that `{tag}`. The other filters are as in
+        `read_partition`. It raises if a partition is unavailable. Events that are appended during the
+        iteration may be missing.
+        """
+        first = queries.find_read(
+            labels, queries.limit_of(limit), backward, types, not_types, tag, since, until, consistency
+        )
+        return searches.find(
+            first,
+            self._partition_count,
+            whole_number("page", page),
+            partial(paging.search_page, self._send),
+        )
 
     async def read_mark(
         self,
@@ -884,6 +943,9 @@ class Client:
         deadline = loop.time() + wait_s
         await self._inflight.enter(size, deadline)
         return max(0.0, deadline - loop.time())
+
+    def _partition_count(self) -> int:
+        return self._open_dispatcher().map.partitions
 
     def _open_dispatcher(self) -> Dispatcher:
         if self._dispatcher is None:

@@ -26,22 +26,26 @@ from allsource.client.unpacking import (
     stream_events,
     wanted_of,
 )
+from allsource.client.unpacking import events_of as unpacked_events
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import ListStreams, ReadRequest, ReadStats, StatsPage, StreamsPage
 from allsource.cluster.protocol.subscriptions import deleted_at
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import NotFound, overtaken
 from allsource.storage.model.events import Event
+from allsource.storage.model.finding import Found, Search, seen_up_to
 from allsource.storage.model.pages import (
     Page,
     PageRead,
     PartitionPage,
     ReadPartition,
     ReadStream,
+    ReadTag,
     StreamPage,
     newest_of,
     read_from,
 )
+from allsource.storage.model.queries import NO_LIMIT
 
 PAGE_EVENTS = 1000
 """The page size of the iterators, and of reads without a limit."""
@@ -132,7 +136,7 @@ async def collect(
     page empty: callers take such a page for the end.
     """
     events: list[Event] = []
-    limit, end, deleted = read.limit, 0, 0
+    first, limit, end, deleted = read, read.limit, 0, 0
     while True:
         call = await start(read if one_page else read._replace(limit=min(limit - len(events), PAGE_EVENTS)))
         page: Page = await call.future
@@ -146,12 +150,24 @@ async def collect(
         is_emptied = not events and (page.slices or page.deleted) and not _is_filtered(read)
         is_enough = not is_emptied if one_page else len(events) >= limit
         if is_last or is_enough:
+            if isinstance(unpacked, TagEvents) and isinstance(first, ReadTag) and limit == NO_LIMIT:
+                newest = unpacked.last_number if first.forward else end
+                unpacked = replace(unpacked, last_number=seen_up_to(first, newest, page.next_from))
             if (len(events), deleted) == (len(unpacked.events), unpacked.deleted):
                 return unpacked
             return replace(unpacked, events=events[:limit], deleted=deleted)
         if number := read[1]:
             check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
         read = read_from(read, page.next_from)
+
+
+async def search_page(start: Send, read: Search) -> Found:
+    """One page of a read by label."""
+    call = await start(read)
+    page = await call.future
+    if (number := read.from_number) and page.next_from:
+        check_advance(*((number, page.next_from) if read.forward else (page.next_from, number)))
+    return Found.of(read, page, unpacked_events(page, call))
 
 
 def _is_filtered(read: PageRead) -> bool:

@@ -15,6 +15,7 @@ from allsource.client.errors import UnreadableAnswer
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
     ChunkSlice,
+    FoundPage,
     PageRead,
     PartitionPage,
     ReadPartition,
@@ -59,7 +60,11 @@ class StreamEvents:
 @dataclass(frozen=True, slots=True)
 class TagEvents:
     """A page of a tag, in reading order. `last_number` is the tag's newest number at the time of the read,
-    for `expected_tag`. `next_from` is 0 if there is no next page. `deleted` is as in `StreamEvents`."""
+    for `expected_tag`. `next_from` is 0 if there is no next page. `deleted` is as in `StreamEvents`.
+
+    After a read with a query or without a limit, `last_number` is the number up to which `events` is
+    complete, so a condition on it never passes over an event that the caller has not seen.
+    """
 
     tag: str
     partition: int
@@ -127,7 +132,7 @@ def info_of(page: StreamPage) -> StreamInfo:
     return info if page.first_version == 1 else info.beginning_at(page.first_version)
 
 
-def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Event]:
+def events_of(page: StreamPage | PartitionPage | TagPage | FoundPage, call: Call) -> list[Event]:
     """The events of a page in reading order; raises `UnreadableAnswer`."""
     try:
         _check_slices(page.slices)

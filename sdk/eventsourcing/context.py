@@ -130,7 +130,7 @@ class BoundedContext:
         selected: list[Event] = []
         size = limit
         while len(selected) < limit:
-            page = await events.read_tag(tag, from_number=first, limit=size, types=types)
+            page: list[Event] = await events.read_tag(tag, from_number=first, limit=size, types=types)
             is_last = len(page) < size or (stop is not None and page[-1].tag_number >= stop)
             page = [event for event in page if stop is None or event.tag_number <= stop]
             left = limit - len(selected)

@@ -71,6 +71,7 @@ class BlockingRepository(Blocking):
     truncate = blocking(EventStreamRepository.truncate, writes=True)
     delete = blocking(EventStreamRepository.delete, writes=True)
     erase = blocking(EventStreamRepository.erase, writes=True)
+    erase_by_label = blocking(EventStreamRepository.erase_by_label, writes=True)
     set_retention = blocking(EventStreamRepository.set_retention, writes=True)
     scavenge = blocking(EventStreamRepository.scavenge, writes=True)
 
@@ -93,6 +94,7 @@ class BlockingRepository(Blocking):
     checkpoint = blocking(EventStreamRepository.checkpoint)
 
     stream = iterating(EventStreamRepository.stream)
+    find = iterating(EventStreamRepository.find)
     read_all = iterating(EventStreamRepository.read_all)
     scan = iterating(EventStreamRepository.scan)
     subscribe = wrapping(EventStreamRepository.subscribe, BlockingSubscription)

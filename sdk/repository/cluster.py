@@ -47,6 +47,7 @@ from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.errors import CheckpointsUnsupported, InvalidRequest, StorageFault
 from allsource.storage.model.events import Event
+from allsource.storage.model.finding import Found, Search
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.ordering import Fetch
 from allsource.storage.model.pages import PageRead, PartitionPage, ReadPartition, ReadStream, ReadTag
@@ -86,7 +87,7 @@ class _RepositoryClient(Client):
     @property
     def partition_count(self) -> int:
         """The cluster's number of partitions; raises `Unavailable` before it is opened."""
-        return self._open_dispatcher().map.partitions
+        return self._partition_count()
 
     @property
     def founding_id(self) -> str:
@@ -245,6 +246,9 @@ class ClusterRepository(EventStreamRepository):
         if isinstance(read, ReadTag):
             return (await paging.collect(read, send, unpacking.tag_events)).events
         return (await paging.collect(read, send, unpacking.partition_events)).events
+
+    async def _search(self, read: Search) -> Found:
+        return await paging.search_page(self._link.send_read, read)
 
     def _whole_stream(self, read: ReadStream) -> AsyncGenerator[Event, None]:
         # The link is looked up when the iteration begins, which is when a closed repository raises.

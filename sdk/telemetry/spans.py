@@ -32,7 +32,16 @@ _propagator = TraceContextTextMapPropagator()
 E = TypeVar("E")
 
 APPENDS = ("append", "append_many", "move_marks")
-REMOVALS = ("truncate", "delete", "erase", "retention", "set_retention", "resume_retention", "scavenge")
+REMOVALS = (
+    "truncate",
+    "delete",
+    "erase",
+    "erase_by_label",
+    "retention",
+    "set_retention",
+    "resume_retention",
+    "scavenge",
+)
 READS = (
     "read_stream",
     "read_partition",
@@ -143,7 +152,7 @@ class _Naming(NamedTuple):
         about = arguments[0] if arguments else next(iter(options.values()), None)
         if isinstance(about, tuple) and about:  # a `StreamAppend`
             about = about[0]
-        if isinstance(about, str):
+        if isinstance(about, str) and self.name != "erase_by_label":  # a trace must not keep a label
             attributes["messaging.destination.name"] = about
         with self.tracer.start_as_current_span(self.name, kind=self.kind, attributes=attributes) as span:
             try:

@@ -5,6 +5,7 @@ Modules
     loop_thread  `LoopThread`: the event loop behind every blocking API
     forwarding   derives the methods of a blocking class from the asynchronous ones
     event_loop   uvloop where it is installed, and restarts of background tasks
+    tasks        runs many requests with a bounded number in flight
     exiting      pauses the threads just before the interpreter finalizes
 
 Constraints

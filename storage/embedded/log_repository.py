@@ -64,6 +64,7 @@ from allsource.storage.model.errors import (
     StreamDeleted,
 )
 from allsource.storage.model.events import Event
+from allsource.storage.model.finding import FindEvents, Found, FoundPage, Search
 from allsource.storage.model.forced import found_history
 from allsource.storage.model.history import Lineage, history_id
 from allsource.storage.model.labels import Match
@@ -79,6 +80,7 @@ from allsource.storage.model.pages import (
     PartitionPage,
     ReadPartition,
     ReadStream,
+    TagPage,
     newest_of,
     of_types,
     read_from,
@@ -330,6 +332,22 @@ class LogRepository(EventStreamRepository):
         if not isinstance(read, ReadStream):
             await asyncio.sleep(0)  # a caller that reads in a loop must let other tasks run
         return self._seen(collected[:most])
+
+    async def _search(self, read: Search) -> Found:
+        await asyncio.sleep(0)  # a long search must not block the loop
+        storage = self._storage
+        partition = read.partition if isinstance(read, FindEvents) else self._partition_of(read)
+        end = self._end(partition)
+        index = end.last_index
+        self._reader.last_positions[partition] = index, end.next_position - 1
+        page: FoundPage | TagPage
+        if isinstance(read, FindEvents):
+            page = self._reader.find(read, index)
+        else:
+            page = self._reader.read_tag(read, partition, index)
+        await self._wait_until_durable(partition, index)
+        self._still(storage)
+        return Found.of(read, page, self._seen(page.events()))
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         self._end(partition)

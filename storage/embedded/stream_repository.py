@@ -54,7 +54,7 @@ from allsource.storage.model.append import (
     partition_of_append,
     policy_request,
 )
-from allsource.storage.model.arguments import describe_value, text, whole_number
+from allsource.storage.model.arguments import describe_value, flag, text, whole_number
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.clock import AHEAD_MAX_US, HybridClock, too_far_ahead, with_after
@@ -71,8 +71,9 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
+from allsource.storage.model.finding import Found, Search, TagEventList
 from allsource.storage.model.history import Lineage
-from allsource.storage.model.labels import Condition
+from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.ordering import OrderedMerge
 from allsource.storage.model.pages import PageRead, ReadPartition, ReadStream, addressed_partition
@@ -94,9 +95,11 @@ from allsource.storage.model.retention import (
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import EventSource, Types, selection_of
 from allsource.storage.model.timers import Timer
+from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed, Sources
+from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import (
     Feed,
     OnDeleted,
@@ -107,6 +110,7 @@ from allsource.storage.subscriptions.subscription import (
 
 _PAGE_EVENTS = 100
 """The default page size of iterators. `scan` holds up to two pages for each partition."""
+_TAG_LIMIT = queries.DefaultLimit(1000)
 _OWN_LIMITS = Limits()
 """Limits that an application has lowered for its events do not apply to deletions and policies."""
 _NO_OPTIONS = nullcontext()
@@ -470,6 +474,16 @@ class EventStreamRepository(ABC):
         """Remove the data and metadata of these versions, or of all; see `Client.erase`."""
         return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
 
+    async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
+        """Erase all events that have all the `labels`; see `Client.erase_by_label`."""
+        return await searches.erase_by_label(
+            queries.find_read(labels),
+            self.partition_count,
+            self._search,
+            lambda stream, versions, expected: self.erase(stream, versions, expected_version=expected),
+            dry_run=flag("dry_run", dry_run),
+        )
+
     async def _remove(self, command: deletions.Deletion, timeout_s: float | None = None) -> AppendResult:
         async with self._call(timeout_s, writes=True):
             return await self._append_own(deletion_request(command, new_event_id(), self.partition_count))
@@ -663,22 +677,56 @@ class EventStreamRepository(ABC):
         tag: str,
         *,
         from_number: int | None = None,
-        limit: int | None = 1000,
+        limit: int | None = _TAG_LIMIT,
+        query: Match | Iterable[Match] | None = None,
         backward: bool = False,
         types: Types = (),
         not_types: Types = (),
         consistency: Consistency = "linearizable",
         token: str = "",
         timeout_s: float | None = None,
-    ) -> list[Event]:
+    ) -> TagEventList:
         """Read up to `limit` events (None: all) of all streams with this `{tag}`, by `Event.tag_number`.
 
         Tag numbers start at 1. By default the read starts at the first event, or at the newest if
         `backward`. The other arguments are as in `read_stream`. An unused tag gives an empty list.
+
+        A `query` is as in `Client.read_tag`. The list then also has the attributes `events`, `last_number`
+        and `next_from` of that result.
         """
-        size = page_size(limit)
-        read = queries.tag_read(tag, from_number, size, backward, types, not_types, consistency, token)
-        return await self._execute(read, timeout_s)
+        size = page_size(queries.tag_limit(limit, query))
+        read = queries.tag_read(
+            tag, from_number, size, backward, types, not_types, consistency, token, query
+        )
+        if query is None:
+            return TagEventList(await self._execute(read, timeout_s))
+        self._check_token(token, self._partition_of(read))
+        async with self._call(timeout_s):
+            return await searches.read_matching(read, self._search)
+
+    def find(
+        self,
+        labels: Iterable[str],
+        *,
+        types: Types = (),
+        not_types: Types = (),
+        tag: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        backward: bool = False,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        page: int = searches.PAGE_EVENTS,
+    ) -> AsyncGenerator[Event, None]:
+        """Iterate over the events that have all the `labels`, in timestamp order; see `Client.find`."""
+        first = queries.find_read(
+            labels, queries.limit_of(limit), backward, types, not_types, tag, since, until, consistency
+        )
+        return searches.find(first, lambda: self.partition_count, whole_number("page", page), self._search)
+
+    async def _search(self, read: Search) -> Found:
+        """One page of a read by label, after a bounded amount of work."""
+        raise NotImplementedError
 
     async def get_mark(self, partition: int, name: str) -> Mark | None:
         """Return a mark of a partition, or None if it was never set."""

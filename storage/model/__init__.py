@@ -16,6 +16,7 @@ Modules
     labels         labels, queries by label and type, and the conditions of appends
     matching       which events match a query, for reads and conditions
     conditions     an append's expectations about events that it does not write
+    finding        the request and the pages of `find`, and their merge across partitions
     timers         events that are appended when they are due
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers

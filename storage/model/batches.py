@@ -162,13 +162,15 @@ class RowOrigin(NamedTuple):
     position: int
     timestamp_us: int
     tag_number: int
+    labels: tuple[str, ...] = ()
 
 
 class StoredBatch(EventBatch):
-    """Stored events as columns, with a column for each field of `Event`. The columns that
-    `EventBatch` lacks are built on first use.
+    """Stored events as columns, with a column for each field of `Event` and for its labels. The
+    columns that `EventBatch` lacks are built on first use.
 
-    Appending it copies the events with their ids. Erased events stay erased.
+    Appending it copies the events with their ids. Erased events stay erased. The copies get the labels of
+    that append, and not those of the column `labels`.
     """
 
     _find_origins: Callable[[], Sequence[RowOrigin]]
@@ -177,6 +179,7 @@ class StoredBatch(EventBatch):
         *("streams", "versions", "partitions", "positions", "timestamps_us"),
         *EventBatch._COLUMNS,
         "tag_numbers",
+        "labels",
     )
 
     def __init__(self, fields: tuple[Any, ...], origins: Callable[[], Sequence[RowOrigin]]) -> None:
@@ -189,7 +192,11 @@ class StoredBatch(EventBatch):
     @classmethod
     def of_events(cls, events: Sequence[Event]) -> StoredBatch:
         """The columns of events that a read or a subscription has returned."""
-        return cls._of_columns(zip(*events, strict=True) if events else repeat(()))
+        if not events:
+            return cls._of_columns(repeat(()))
+        is_plain = set(map(type, events)) == {Event}
+        labels = ((),) * len(events) if is_plain else tuple([event.labels for event in events])
+        return cls._of_columns([*zip(*events, strict=True), labels])
 
     @cached_property
     def erased(self) -> tuple[bool, ...]:
@@ -226,6 +233,14 @@ class StoredBatch(EventBatch):
                 else repeat(0, run.count)
             )
         )
+
+    @cached_property
+    def labels(self) -> tuple[tuple[str, ...], ...]:
+        """`Event.labels` of each event."""
+        labels = self._spread(lambda run: repeat(run.labels, run.count))
+        if not any(labels):
+            return labels
+        return tuple([() if erased else row for row, erased in zip(labels, self.erased, strict=True)])
 
     @cached_property
     def _origins(self) -> Sequence[RowOrigin]:

@@ -17,6 +17,7 @@ from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, InvalidRequest, TimestampAhead
 from allsource.storage.model.events import Event
+from allsource.storage.model.finding import FoundPage
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import PartitionPage, StreamPage, TagPage
 from allsource.storage.model.times import rfc3339
@@ -64,7 +65,7 @@ def newest_timestamp(result: object) -> int:
         return result.timestamp_us
     if type(result) is StreamPage:
         return result.updated_us
-    if (type(result) is PartitionPage or type(result) is TagPage) and result.slices:
+    if isinstance(result, PartitionPage | TagPage | FoundPage) and result.slices:
         return max(result.slices[0].timestamp_us, result.slices[-1].timestamp_us)
     return 0
 

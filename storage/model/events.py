@@ -135,7 +135,8 @@ class NewEvent(_Fields):
 
     @classmethod
     def again(cls, event: Event) -> NewEvent:
-        """A stored event as a new one, with the same id. It was checked when it was stored."""
+        """A stored event as a new one, with the same id. It was checked when it was stored. Labels belong
+        to an append, so pass `labels=event.labels` to keep them."""
         return _made(event.type, event.data, event.metadata, event.encoding, event.id)
 
     @classmethod
@@ -172,7 +173,8 @@ class Event(NamedTuple):
     that its writer had seen. Timestamps never decrease in a partition, and all events of an append share
     one. Within a partition, use `position` for ordering.
 
-    `id` is the UUID's 16 bytes. `metadata` is empty if the event has none.
+    `id` is the UUID's 16 bytes. `metadata` is empty if the event has none. `labels` is not a field of the
+    tuple, so unpacking and comparisons ignore it.
     """
 
     stream: str
@@ -202,6 +204,20 @@ class Event(NamedTuple):
         """Whether the event's data and metadata were erased. Both are then empty."""
         return self.encoding == JSON and not self.data and not self.metadata
 
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The labels with which the event was appended. An erased event has none."""
+        return ()
+
+    def with_labels(self, labels: Iterable[str]) -> Event:
+        """The same event with these labels, unless it is erased."""
+        kept = tuple(labels)
+        if not kept or self.erased:
+            return new_tuple(Event, self)
+        labelled = new_tuple(_LabelledEvent, self)
+        labelled._labels = kept
+        return labelled
+
     def json(self) -> Any:
         """Parse the data as JSON. Raises `ValueError` if it is not JSON; use `data` for the raw bytes.
         Returns None for an erased event."""
@@ -225,6 +241,25 @@ class Event(NamedTuple):
 
     def _name(self) -> str:
         return f"event {self.version} of stream {self.stream!r}"
+
+
+class _LabelledEvent(Event):
+    """Holds the labels outside the tuple, which programs unpack into eleven names. An event without labels
+    stays a plain tuple, and costs no more to create."""
+
+    _labels: tuple[str, ...] = ()
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        return self._labels
+
+    def _replace(self, /, **fields: Any) -> Event:  # type: ignore[override]
+        return new_tuple(Event, self)._replace(**fields).with_labels(self._labels)
+
+    __replace__ = _replace  # type: ignore[assignment, unused-ignore]  # for `copy.replace`
+
+    def __repr__(self) -> str:
+        return f"{new_tuple(Event, self)!r}.with_labels({self._labels!r})"
 
 
 Events: TypeAlias = NewEvent | Sequence[NewEvent]

@@ -18,6 +18,7 @@ from allsource.storage.model.batches import RowOrigin, StoredBatch
 from allsource.storage.model.chunks import PLAIN, Chunk, PackedEvent, decode_chunk, unpack_chunk
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import HISTORY_MAX
+from allsource.storage.model.labels import Labels, Query
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.model.prefixes import Prefix, Prefixes, prefix_fields
@@ -29,6 +30,7 @@ ROWS_MAX = 131_072
 
 Types = Annotated[tuple[str, ...], Meta(max_length=TYPES_MAX)]
 _History = Annotated[int, Meta(ge=0, le=HISTORY_MAX)]
+_OptionalQuery = Query | None
 
 
 class ReadStream(NamedTuple):
@@ -96,8 +98,9 @@ class ReadPartition(NamedTuple):
 class ReadTag(NamedTuple):
     """Read the committed events of all streams with a `{tag}`, by tag number.
 
-    A `from_number` of 0 starts at the first event, or at the newest if the read is backward. The other
-    fields are as in `ReadStream`.
+    A `from_number` of 0 starts at the first event, or at the newest if the read is backward. A `query`
+    selects the events that match it, and an empty one all that are not erased. The other fields are as in
+    `ReadStream`.
     """
 
     tag: str
@@ -110,6 +113,7 @@ class ReadTag(NamedTuple):
     token: str = ""
     waits: bool = False
     history: _History | None = None
+    query: _OptionalQuery = None
 
 
 PageRead = ReadStream | ReadPartition | ReadTag
@@ -157,7 +161,9 @@ class CachedSlices(tuple[ChunkSlice, ...]):
         return Raw(pack(tuple(self)))
 
 
-_Slices = Annotated[tuple[ChunkSlice, ...], Meta(max_length=ROWS_MAX)]
+Slices = Annotated[tuple[ChunkSlice, ...], Meta(max_length=ROWS_MAX)]
+SliceLabels = Annotated[tuple[tuple[Natural, Labels], ...], Meta(max_length=ROWS_MAX)]
+"""The `first_position` and the labels of each slice of a page that has labels."""
 
 
 class StreamPage(NamedTuple):
@@ -175,17 +181,18 @@ class StreamPage(NamedTuple):
     updated_us: Natural
     next_from: Natural
     forward: bool
-    slices: _Slices
+    slices: Slices
     deleted: Natural = 0
     """How many deleted events lie between the requested start and the end of this page."""
     first_version: Natural = 1
     """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
     removals: Removals | None = None
     """What was removed from the stream. Only a read with a `limit` of 0 reports it."""
+    labels: SliceLabels = ()
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
-        return _events(self.slices, self.partition, self.forward)
+        return events_in(self.slices, self.partition, self.forward, self.labels)
 
 
 class PartitionPage(NamedTuple):
@@ -201,16 +208,17 @@ class PartitionPage(NamedTuple):
     the partition, or at `until_us`, it is `last_position + 1` for a forward read and 0 for a backward one.
     """
     forward: bool
-    slices: _Slices
+    slices: Slices
     deleted: Natural = 0
     """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
     reached_us: Natural = 0
     """For an `ordered` read, the timestamp of the last entry that it examined, even if that did not
     match."""
+    labels: SliceLabels = ()
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
-        return _events(self.slices, self.partition, self.forward)
+        return events_in(self.slices, self.partition, self.forward, self.labels)
 
     def batch(self) -> StoredBatch:
         """The same events as columns, without an object for each event."""
@@ -220,7 +228,7 @@ class PartitionPage(NamedTuple):
         for _, _, _, _, _, skip, take, chunk in self.slices:
             for row in unpack_chunk(chunk)[skip : skip + take]:
                 fields += row
-        return StoredBatch(tuple(fields), partial(_origins, self.slices, self.partition))
+        return StoredBatch(tuple(fields), partial(_origins, self.slices, self.partition, self.labels))
 
     @property
     def runs(self) -> tuple[ChunkSlice, ...]:
@@ -245,18 +253,27 @@ class TagPage(NamedTuple):
     last_number: Natural
     next_from: Natural
     forward: bool
-    slices: _Slices
+    slices: Slices
     deleted: Natural = 0
+    labels: SliceLabels = ()
 
     def events(self) -> list[Event]:
         """The events of its slices in reading order (descending if the read was backward)."""
-        return _events(self.slices, self.partition, self.forward)
+        return events_in(self.slices, self.partition, self.forward, self.labels)
 
 
-def _origins(slices: Sequence[ChunkSlice], partition: int) -> list[RowOrigin]:
+def _origins(slices: Sequence[ChunkSlice], partition: int, labels: SliceLabels) -> list[RowOrigin]:
+    labels_at = dict(labels)
     return [
         RowOrigin(
-            take, stream, version + skip, partition, position + skip, time_us, number and number + skip
+            take,
+            stream,
+            version + skip,
+            partition,
+            position + skip,
+            time_us,
+            number and number + skip,
+            labels_at.get(position, ()),
         )
         for stream, version, position, number, time_us, skip, take, _ in slices
     ]
@@ -265,7 +282,10 @@ def _origins(slices: Sequence[ChunkSlice], partition: int) -> list[RowOrigin]:
 _decode_one = msgpack.Decoder(tuple[PackedEvent]).decode
 
 
-def _events(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list[Event]:
+def events_in(
+    slices: Sequence[ChunkSlice], partition: int, forward: bool, labels: SliceLabels = ()
+) -> list[Event]:
+    """The events of a page's slices, in reading order. Raises `Corrupt`."""
     collected: list[Event] = []
     for piece in slices:
         stream, version, position, number, time_us, _, take, (count, _, codec, packed) = piece
@@ -292,6 +312,13 @@ def _events(slices: Sequence[ChunkSlice], partition: int, forward: bool) -> list
                 continue
         events = piece.events(partition)
         collected += events if forward else reversed(events)
+    if labels:
+        labels_at, start = dict(labels), 0
+        for piece in slices:
+            if shared := labels_at.get(piece.first_position):
+                for at in range(start, start + piece.take):
+                    collected[at] = collected[at].with_labels(shared)
+            start += piece.take
     return collected
 
 

@@ -33,7 +33,8 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NO_EVENTS, Events
 from allsource.storage.model.expected import ANY, Expectation, parse_expected
-from allsource.storage.model.labels import Condition, labels_of
+from allsource.storage.model.finding import FindEvents
+from allsource.storage.model.labels import Condition, Match, labels_of, query_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ReadPartition, ReadStream, ReadTag, until_of
 from allsource.storage.model.partition import check_beginning, check_stream_id, check_tag
@@ -257,10 +258,11 @@ def tag_read(
     not_types: Types,
     consistency: Consistency,
     token: str,
+    query: Match | Iterable[Match] | None = None,
 ) -> ReadTag:
     """Build a tag read."""
     check_tag(tag)
-    return ReadTag(
+    read = ReadTag(
         tag,
         0 if from_number is None else whole_number("from_number", from_number),
         limit,
@@ -269,6 +271,58 @@ def tag_read(
         types_of("not_types", not_types),
         is_local(consistency),
         text("token", token),
+    )
+    return read if query is None else with_query(read, query)
+
+
+def with_query(read: ReadTag, query: Match | Iterable[Match]) -> ReadTag:
+    """The read with a query. A further filter would hide events that its `last_number` covers."""
+    if read.types or read.not_types:
+        raise InvalidRequest("a read with a query takes no other filter; name the types in its items")
+    return read._replace(query=query_of("query", query))
+
+
+class DefaultLimit(int):
+    """The default `limit` of `read_tag`. It does not apply to a query, because a decision needs all of its
+    events."""
+
+
+def tag_limit(limit: int | None, query: object) -> int | None:
+    """The `limit` that a call of `read_tag` means."""
+    if isinstance(limit, DefaultLimit):
+        return int(limit) if query is None else None
+    return limit
+
+
+def find_read(
+    labels: Iterable[str],
+    limit: int = NO_LIMIT,
+    backward: bool = False,
+    types: Types = (),
+    not_types: Types = (),
+    tag: str | None = None,
+    since: datetime | None = None,
+    until: datetime | None = None,
+    consistency: Consistency = "linearizable",
+) -> FindEvents:
+    """Build the template for the requests of a `find`."""
+    wanted = labels_of("labels", labels)
+    if not wanted:
+        raise InvalidRequest("labels is empty: name at least one")
+    if tag is not None:
+        check_tag(tag)
+    return FindEvents(
+        0,
+        wanted,
+        tag or "",
+        0,
+        limit,
+        not flag("backward", backward),
+        types_of("types", types),
+        types_of("not_types", not_types),
+        0 if since is None else max(0, as_microseconds(since)),
+        0 if until is None else until_of(as_microseconds(until)),
+        is_local(consistency),
     )
 
 

@@ -40,6 +40,7 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event, new_event_id
+from allsource.storage.model.finding import Found, Search
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
@@ -56,7 +57,7 @@ from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting
 from allsource.storage.postgres.appending import Appending, LostRace
-from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, TAG_MARKS, state_in
+from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
@@ -71,7 +72,8 @@ from allsource.storage.postgres.migrate import (
 )
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.scavenging import IS_NEEDED, Scavenging
-from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
+from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 from allsource.storage.postgres.target import SCHEMA, parse_target
 
 T = TypeVar("T")
@@ -102,11 +104,6 @@ _STATISTICS = f"""
             - coalesce((convert_from(state, 'UTF8')::jsonb ->> 'first_version')::bigint, 1)
     ) AS live (events)
     WHERE partition_id = $1 AND {IS_LIVE} AND {_IS_LISTED} GROUP BY partition_id
-"""
-_LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
-_LAST_NUMBER = f"""
-    SELECT greatest((SELECT tag_number FROM events WHERE tag = $2 ORDER BY tag_number DESC LIMIT 1),
-                    (SELECT position FROM marks WHERE partition_id = $1 AND name = '{TAG_MARKS}' || $2), 0)
 """
 
 
@@ -147,6 +144,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
         self._founding: Lineage = ()
         self._has_label_tables = False
+        self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
 
     async def __aenter__(self) -> Self:
@@ -159,6 +157,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             is_needed = await connection.fetchval(IS_NEEDED)
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._founding = await repository_lineage(connection)
+            self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
 
         await self._pool.open(open_schema)
@@ -225,7 +224,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
         async def truncate(connection: Any) -> int:
             await allow_deletions(connection, self.target)
-            await connection.execute(f"{_LAST_POSITION} FOR NO KEY UPDATE", partition)
+            await connection.execute(f"{LAST_POSITION} FOR NO KEY UPDATE", partition)
             (record,) = await deleting.records(connection, [(partition, stream)])
             count = max(0, before - record.state.first_version)
             if count:
@@ -248,9 +247,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
             if rows and state_in(rows[0][1]).forever:
                 raise StreamDeleted(name)
         elif kind == "tag":
-            rows = await self._pool.fetch(_LAST_NUMBER, partition, name)
+            rows = await self._pool.fetch(LAST_NUMBER, partition, name)
         else:
-            rows = await self._pool.fetch(_LAST_POSITION, partition)
+            rows = await self._pool.fetch(LAST_POSITION, partition)
         return int(rows[0][0]) if rows else 0
 
     async def _read(self, read: PageRead, *, records: bool = False) -> list[Event]:
@@ -287,12 +286,32 @@ class PostgresEventStreamRepository(EventStreamRepository):
             if read.types:
                 where.add("event_type = ANY ({}::text[])", list(read.types))
             source = f"events {where}"
-        rows = await self._pool.fetch(
-            f"SELECT {EVENT_COLUMNS} FROM {source} ORDER BY {page}", *where.arguments
+        rows = await self._with_labels(
+            lambda has_tables: self._pool.fetch(
+                f"SELECT {EVENT_COLUMNS}, {labels_column(has_tables)} FROM {source} ORDER BY {page}",
+                *where.arguments,
+            )
         )
         if not rows and isinstance(read, ReadStream):
             await self.get_stream_info(read.stream)
-        return self._seen(events_of(rows))
+        return self._seen(labelled_events_of(rows))
+
+    async def _search(self, read: Search) -> Found:
+        found = await self._with_labels(
+            lambda has_tables: search(self._pool, read, has_label_tables=has_tables)
+        )
+        self._seen(found.events)
+        return found
+
+    async def _with_labels(self, read: Callable[[bool], Awaitable[T]]) -> T:
+        """Call `read` with whether the schema has the tables for labels. Another process may add them at
+        any time, so a result without them counts only if they are still missing afterwards."""
+        if not self._has_label_tables:
+            result = await read(False)
+            if not (await self._pool.fetch(f"SELECT {HAS_LABEL_TABLES}"))[0][0]:
+                return result
+            self._has_label_tables = True
+        return await read(True)
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         rows = await self._pool.fetch(

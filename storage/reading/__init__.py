@@ -7,6 +7,7 @@ Modules
     reader     `LogReader`: builds the page for each kind of read, and lists streams
     runs       collects a page's events from chunks, within the page's limits
     filters    selects parts of entries by event type and stream prefix
+    searching  fills a page through the index of labels
     committed  finds the end of a stream or tag as of a log index or a time
     ids        finds events by their id
     entries    a cache of decoded log entries

@@ -14,6 +14,7 @@ from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.deletions import INTACT, DeletionView, DeletionViews, listed
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
+from allsource.storage.model.finding import FindEvents, FoundPage
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import (
     CachedSlices,
@@ -35,6 +36,7 @@ from allsource.storage.reading.committed import info_of, is_until, last_of, newe
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 from allsource.storage.reading.runs import EventSequence, PageBuilder, StreamSequence, TagSequence
+from allsource.storage.reading.searching import LabelSearch
 
 BYTES_MAX = 8 << 20
 """Memory for each of the cache's two generations, shared by all streams of a node."""
@@ -59,6 +61,7 @@ class _CachedPage(NativeStruct, frozen=True):
     count: int
     size: int
     slices: CachedSlices
+    labels: tuple[tuple[int, tuple[str, ...]], ...]
     memory_bytes: int
 
 
@@ -80,12 +83,12 @@ class Rereads:
         self._admission: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
 
-    def exactly(self, stream: str, first: int, count: int) -> CachedSlices | None:
-        """The cached slices, if they hold exactly `count` events from version `first` on."""
+    def exactly(self, stream: str, first: int, count: int) -> _CachedPage | None:
+        """The cached page, if it holds exactly `count` events from version `first` on."""
         cached = self._pages[stream]
         if cached is None or cached.first_version != first or cached.count != count:
             return None
-        return cached.slices
+        return cached
 
     def forward(self, page: PageBuilder, sequence: StreamSequence, first: int, last: int) -> int:
         """Like `page.forward`, using the cache. The page must be empty and unfiltered."""
@@ -98,15 +101,15 @@ class Rereads:
             and page.take_over(cached.slices, cached.count, cached.size)
         ):
             known = cached.count
+            page.labels += cached.labels
         next_from = page.forward(sequence, first + known, last)
         count = events_left - page.events_left
         if count > known and not page.deleted and _ends_with_its_chunk(page.slices[-1]):
             size = bytes_left - page.bytes_left
             memory = 2 * size + _SLICE_BYTES * (len(page.slices) + 1)  # the chunks, and their encoding
             if memory <= self._page_bytes_max and (known or self._admission.admits(sequence.name, memory)):
-                self._pages.put(
-                    sequence.name, _CachedPage(first, count, size, CachedSlices(page.slices), memory)
-                )
+                slices, labels = CachedSlices(page.slices), tuple(page.labels)
+                self._pages.put(sequence.name, _CachedPage(first, count, size, slices, labels, memory))
         return next_from
 
 
@@ -182,10 +185,9 @@ class LogReader:
         state = INTACT if deletions is None else deletions.state_of(stream)
         first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
         is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
-        if is_cacheable and (slices := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
-            return new_tuple(
-                StreamPage, (*info, first + limit if first + limit <= last else 0, True, slices, 0, 1, None)
-            )
+        if is_cacheable and (cached := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
+            next_from = first + limit if first + limit <= last else 0
+            return new_tuple(StreamPage, (*info, next_from, True, cached.slices, 0, 1, None, cached.labels))
         sequence, page = (
             StreamSequence(self._log, partition, stream),
             self._page(partition, request, deletions),
@@ -204,7 +206,7 @@ class LogReader:
                 page, sequence, request.forward, request.from_version, last, state.first_version
             )
         rest = next_from, request.forward, tuple(page.slices), page.deleted, state.first_version, None
-        return new_tuple(StreamPage, (*info, *rest))
+        return new_tuple(StreamPage, (*info, *rest, tuple(page.labels)))
 
     # -- a tag
 
@@ -213,9 +215,13 @@ class LogReader:
         sequence = TagSequence(self._log, partition, request.tag)
         last = self._last_number(partition, request.tag, bound)
         page = self._page(partition, request, self.deletions.at(partition, bound))
-        next_from = _collect(page, sequence, request.forward, request.from_number, last)
+        if request.query is None:
+            next_from = _collect(page, sequence, request.forward, request.from_number, last)
+        else:
+            next_from = LabelSearch(self._log, self._entries, page, request, partition, last).collect()
+        slices, labels = tuple(page.slices), tuple(page.labels)
         return TagPage(
-            request.tag, partition, last, next_from, request.forward, tuple(page.slices), page.deleted
+            request.tag, partition, last, next_from, request.forward, slices, page.deleted, labels
         )
 
     def _last_number(self, partition: int, tag: str, bound: int) -> int:
@@ -224,6 +230,20 @@ class LogReader:
             return 0 if head is None else head.number
         sequence = TagSequence(self._log, partition, tag)
         return last_of(newest_slice(sequence, head.number, lambda piece: piece.index <= bound))
+
+    # -- labels
+
+    def find(self, request: FindEvents, bound: int) -> FoundPage:
+        """A page of the events that have the labels. Raises `Corrupt`."""
+        partition, tag = request.partition, request.tag
+        last = self._last_number(partition, tag, bound) if tag else self.last_position(partition, bound)
+        page = self._page(partition, request, self.deletions.at(partition, bound))
+        search = LabelSearch(self._log, self._entries, page, request, partition, last)
+        next_from = search.collect()
+        slices, labels, is_restricted = tuple(page.slices), tuple(page.labels), request.scope is not None
+        return FoundPage(
+            partition, last, next_from, search.next_us, request.forward, slices, labels, is_restricted
+        )
 
     # -- a listing
 
@@ -263,17 +283,16 @@ class LogReader:
             next_from = scan.forward(max(wanted, 1), last)
         else:
             next_from = scan.backward(min(wanted or last, last))
-        answer = PartitionPage(
-            partition, last, next_from, request.forward, tuple(page.slices), page.deleted
-        )
-        return (
-            answer._replace(reached_us=scan.reached_us) if request.ordered and scan.reached_us else answer
+        slices, labels = tuple(page.slices), tuple(page.labels)
+        reached_us = scan.reached_us if request.ordered else 0
+        return PartitionPage(
+            partition, last, next_from, request.forward, slices, page.deleted, reached_us, labels
         )
 
     def _page(
         self,
         partition: int,
-        request: PageRead,
+        request: PageRead | FindEvents,
         deletions: DeletionView | None,
         prefix: Prefix = "",
         notices: bool = False,

@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
-from allsource.storage.model.entry import ChunkHead, Entry, LocatedPart, Part, is_filler
+from allsource.storage.model.entry import ChunkHead, Entry, LabelledPart, LocatedPart, Part, is_filler
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
@@ -36,6 +36,8 @@ _FILTERED_SHARE = 4
 must be served in between."""
 _SLICE_WORK = 1 << 10
 """The work charged for examining one slice."""
+_LABEL_BYTES = 64
+"""What a label takes of a page's bytes, besides its characters. It bounds their number in a response."""
 _SLICES_AT_ONCE = 64
 _SLICES_AT_FIRST = 16
 _ENTRIES_AT_FIRST = 4
@@ -95,6 +97,7 @@ class PageBuilder:
         "deleted",
         "events_left",
         "has_holes",
+        "labels",
         "matches_all",
         "slices",
     )
@@ -111,6 +114,8 @@ class PageBuilder:
     ) -> None:
         """`has_holes`: scavenging may have removed index rows, so a missing number is not corruption."""
         self.slices: list[ChunkSlice] = []
+        self.labels: list[tuple[int, tuple[str, ...]]] = []
+        """As in `pages.SliceLabels`."""
         self.deleted = 0
         """How many deleted events the page has passed over."""
         self.has_holes = has_holes
@@ -337,7 +342,16 @@ class PageBuilder:
         self.slices.append(new_tuple(ChunkSlice, fields))
         self.bytes_left -= size
         self.events_left -= take
+        if type(part) is LabelledPart:
+            self._add_labels(part, position + first, part.first_version + first + skip, take)
         return True
+
+    def _add_labels(self, part: Part, position: int, version: int, count: int) -> None:
+        """Add the labels of the slice at this position, which has `count` events from `version` on. They
+        are not sent if all these events are erased."""
+        if not self.state_of(part.stream).blanks_all(version, version + count - 1):
+            self.labels.append((position, part.labels))
+            self.bytes_left -= sum([len(label.encode()) + _LABEL_BYTES for label in part.labels])
 
 
 def part_of(sequence: EventSequence, entry: Entry, piece: StreamSlice | TagSlice) -> LocatedPart:

@@ -4,6 +4,7 @@ Modules
     subscription     `Subscription`, which programs iterate over, and the long-polling `Feed` that it reads
     ordered          ordered subscriptions and scans, which run the merge of `storage.model.ordering`
     repository_feed  the `Feed` of a repository; the cluster client has its own
+    searches         `find`, a tag's query and erasure by label, over any source of pages
     group_control    inspects and changes a consumer group, for the client and the HTTP API
     group_records    reads a consumer group's parked events and failures
 

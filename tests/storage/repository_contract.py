@@ -33,6 +33,7 @@ from tests.storage.calls_contract import CallsContract
 from tests.storage.clock_contract import ClockContract
 from tests.storage.decision_contract import DecisionContract
 from tests.storage.following_contract import FollowingContract
+from tests.storage.label_contract import LabelContract
 from tests.storage.reading_contract import ReadingContract
 from tests.storage.repository_backend import BEGIN, Clock, RepositoryBackend, new, sharing_a_partition
 from tests.storage.tag_contract import TagContract
@@ -44,6 +45,7 @@ class RepositoryContract(
     WritingContract,
     DecisionContract,
     TagContract,
+    LabelContract,
     FollowingContract,
     CallsContract,
     ClockContract,

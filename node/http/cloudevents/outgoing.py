@@ -2,7 +2,8 @@
 
 An event that arrived as a CloudEvent is returned unchanged. Any other event gets generated attributes, plus
 those entries of its metadata that are valid attributes. An erased event has no data, and the extension
-attribute `erased`.
+attribute `erased`. An attribute cannot be a list, so `allsourcelabels` has an event's labels as the text of
+a JSON array.
 """
 
 from __future__ import annotations
@@ -67,6 +68,8 @@ def cloud_event(event: Event) -> bytes:
     attributes["type"] = _as_attribute(event.type)
     if event.erased:
         attributes["erased"] = True
+    if event.labels:
+        attributes["allsourcelabels"] = json.dumps(event.labels, separators=(",", ":"))
     head = json.dumps(attributes, separators=(",", ":"), ensure_ascii=False).encode()
     if event.erased or (not has_data and event.data == b"null"):
         return head

@@ -227,7 +227,7 @@ def _access(operation: Operation, *, requires_auth: bool) -> dict[str, Any]:
 
 def _parameter(parameter: Parameter, partitions: int) -> dict[str, Any]:
     entry: dict[str, Any] = {"name": parameter.name, "in": parameter.place, "description": parameter.about}
-    if parameter.place == "path":
+    if parameter.place == "path" or parameter.is_required:
         entry["required"] = True
     entry["schema"] = parameter.schema
     if parameter.name == "partition":

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from allsource.cluster.protocol.requests import (
     FindEventId,
+    FindEvents,
+    FoundPage,
     Lag,
     ListStreams,
     LogRead,
@@ -27,7 +29,7 @@ from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
 
-Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage | Lag
+Found = StreamPage | PartitionPage | TagPage | FoundPage | MarkState | StreamsPage | StatsPage | Lag
 
 STREAMS_MAX: int = 500
 """The most streams that one page examines."""
@@ -50,6 +52,8 @@ class Pages(LogReader):
             return self._lag(request, bound)
         if isinstance(request, FindEventId):
             return self._with_id(request, bound)
+        if isinstance(request, FindEvents):
+            return self.find(request, bound)
         return self.page(request, partition, bound)
 
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:

@@ -29,6 +29,7 @@ from typing import NamedTuple, Protocol, TypeGuard
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    FoundPage,
     GroupHeartbeat,
     ListStreams,
     MarkState,
@@ -299,7 +300,7 @@ class Reads:
                 return
         if context.follows and isinstance(answer, Page) and answer.deleted:
             self._instruments.passed_over(answer.deleted)
-        if context.source is None and isinstance(answer, Page):
+        if context.source is None and isinstance(answer, Page | FoundPage):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
 

@@ -47,6 +47,7 @@ from allsource.storage.model.errors import (
     StreamDeleted,
     UpgradeRequired,
 )
+from allsource.storage.model.finding import FindEvents, FoundPage
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from tests.cluster.protocol.wire_samples import CHUNKS, N2, REQUESTS, RESULTS, RUN, acceptor, dialler, pair
@@ -270,9 +271,17 @@ def test_every_sample_survives_the_translation() -> None:
     for request in REQUESTS:
         if isinstance(request, ListStreams):
             request = request._replace(limit=min(request.limit, 2**24 - 1))
-        if not isinstance(request, ReadLag | FindEventId) and getattr(request, "token", "") != "3:99":
+        if isinstance(request, FindEvents) or getattr(request, "query", None) is not None:
+            with pytest.raises(UpgradeRequired):
+                Connection().request(request)
+        elif not isinstance(request, ReadLag | FindEventId) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
+        if isinstance(result, FoundPage):
+            continue
+        if getattr(result, "labels", ()):  # an older reader gets the events without them
+            assert Connection().reply(result)[1] == result._replace(labels=())
+            continue
         connection = Connection()
         connection.request(ListStreams(3))
         received = connection.reply(result)[1]

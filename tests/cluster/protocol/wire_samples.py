@@ -75,7 +75,9 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
+from allsource.storage.model.labels import Match
 from tests.storage.logs import new_append
 
 SECRET = "the cluster's secret"
@@ -155,6 +157,10 @@ REQUESTS: list[Request] = [
     ReadPartition(31, prefix="order-", notices=True),
     OnBehalf("orders", PassOn(ReadTag("t", history=7))),
     FindEventId(3, b"an id of 16 byte", 70),
+    FindEvents(3, ("customer:7",)),
+    FindEvents(3, ("a", "ü"), "t", 5, 9, False, ("A",), ("B",), 1, 2, scope=Scope(("s",), ("o-",), (), ())),
+    ReadTag("t", query=(Match(["course:1"], ["Enrolled"]), Match())),
+    ReadTag("t", query=()),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -189,6 +195,10 @@ RESULTS: list[Result | AllsourceError] = [
     TagPage("t", 3, 9, 4, True, (TAGGED,), deleted=1),
     StreamsPage(3, (StreamInfo("account-1", 3, 9, 1, 2),), "", first_versions=(("account-1", 5),)),
     HistoryChanged("restored", forks=[[4, 7]]),
+    FoundPage(3, 21, 12, 1_700_000_000_000_000, True, (RUN, TAGGED), ((10, ("a", "ü")),), False),
+    StreamPage("account-1", 3, 2, 1, 2, 0, True, (RUN,), labels=((10, ("a",)),)),
+    PartitionPage(3, 21, 22, True, (RUN, TAGGED), deleted=1, labels=((11, ("a",)),)),
+    TagPage("t", 3, 9, 4, True, (TAGGED,), labels=((11, ("a",)),)),
 ]
 
 

@@ -1,0 +1,141 @@
+"""The commands that select events by label: `find`, and `erase --label`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing
+from datetime import datetime
+
+import click
+
+from allsource.cli.loop import run_loop
+from allsource.cli.options import LABEL, NOTHING_CHANGED, TAG, confirm, json_option, time_of
+from allsource.cli.output import echo, echo_json, note, say
+from allsource.cli.show import event_json, stream_line
+from allsource.cli.targets import Target, target_options
+from allsource.client import LabelErasure
+from allsource.storage.model.printable import pluralize, printable
+
+PREVIEW_STREAMS = 20
+"""How many streams the preview of a removal lists, except with `--dry-run`."""
+
+_EXAMPLES = """
+\b
+Examples:
+  allsource find --label correlation:8f2c
+  allsource find --label customer:7 --type OrderPaid --backward --limit 10
+"""
+
+
+@click.command(epilog=_EXAMPLES)
+@target_options
+@click.option(
+    "--label",
+    "labels",
+    type=LABEL,
+    multiple=True,
+    required=True,
+    help="Only events with this label; if repeated, with all of them.",
+)
+@click.option("--tag", type=TAG, help="Only events of streams with this {tag}.")
+@click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
+@click.option("--not-type", "not_types", multiple=True, help="No events of this type; repeatable.")
+@click.option("--since", metavar="TIME", callback=time_of, help="No events before this time.")
+@click.option("--until", metavar="TIME", callback=time_of, help="No events after this time.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of events; all by default.")
+@click.option("--backward", is_flag=True, help="Newest first.")
+@click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
+@json_option("Print one JSON object per line.")
+def find(
+    target: Target,
+    labels: tuple[str, ...],
+    tag: str | None,
+    types: tuple[str, ...],
+    not_types: tuple[str, ...],
+    since: datetime | None,
+    until: datetime | None,
+    limit: int | None,
+    backward: bool,
+    local: bool,
+    as_json: bool,
+) -> int:
+    """Print the events that have labels, in timestamp order.
+
+    Each line shows an event's stream, version, time, type, data and labels. Only the streams that you may
+    read are searched. The command fails if a partition is unavailable.
+    """
+    show = event_json if as_json else stream_line
+
+    async def print_events() -> None:
+        async with target.connect() as client:
+            events = client.find(
+                labels,
+                types=types,
+                not_types=not_types,
+                tag=tag,
+                since=since,
+                until=until,
+                backward=backward,
+                limit=limit,
+                consistency="local" if local else "linearizable",
+            )
+            async with aclosing(events):
+                async for event in events:
+                    echo(show(event))
+
+    run_loop(print_events())
+    return 0
+
+
+def erase_by_label(
+    target: Target, labels: Sequence[str], *, yes: bool, dry_run: bool, as_json: bool
+) -> int:
+    """Show what has the labels, ask, and erase it. The erasure searches again, so it includes the events
+    that were appended after the preview, and reports its own count."""
+
+    async def erase(*, dry_run: bool) -> LabelErasure:
+        async with target.connect() as client:
+            return await client.erase_by_label(labels, dry_run=dry_run)
+
+    result = run_loop(erase(dry_run=True))
+    is_needed = bool(result.streams) and not dry_run
+    if (is_needed and not yes) or not as_json:
+        for line in _preview(result, len(result.streams) if dry_run else PREVIEW_STREAMS):
+            (note if as_json else say)(printable(line))
+    if result.is_restricted:
+        note(
+            "warning: this user may not read all streams. The other streams were not searched, and their"
+            " events keep their data and labels"
+        )
+    if is_needed:
+        if not yes:
+            confirm("This cannot be undone. Proceed?")
+        try:
+            result = run_loop(erase(dry_run=False))
+        except KeyboardInterrupt:
+            note("allsource: some of the events may have been erased; run the command again for the rest")
+            raise
+    if as_json:
+        streams = [{"stream": stream, "events": count} for stream, count in result.streams.items()]
+        counts = {"events": result.events, "streams": streams}
+        echo_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
+    elif is_needed:
+        say(f"erased {_total(result)}")
+    elif result.streams:
+        say(NOTHING_CHANGED)
+    return 0
+
+
+def _preview(planned: LabelErasure, streams_max: int) -> list[str]:
+    if not planned.streams:
+        return ["nothing to remove"]
+    lines = [f"  {stream}: {pluralize(count, 'event')}" for stream, count in planned.streams.items()]
+    if len(lines) > streams_max:
+        lines[streams_max:] = [
+            f"  and {pluralize(len(lines) - streams_max, 'more stream')}; --dry-run lists all"
+        ]
+    return [f"{_total(planned)} will be erased:", *lines]
+
+
+def _total(erasure: LabelErasure) -> str:
+    return f"{pluralize(erasure.events, 'event')} of {pluralize(len(erasure.streams), 'stream')}"

@@ -1,0 +1,224 @@
+"""The routes that find and erase events by their labels.
+
+Each sends the requests that its caller could send over the native protocol, so grants, rate limits and the
+audit log apply to them in the same way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Annotated, NotRequired, TypedDict
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from allsource.cluster.protocol.requests import AppendResult, until_of
+from allsource.node.http import responses, schemas, shapes
+from allsource.node.http.bodies import read_object
+from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.operations import (
+    NEEDS_LEADER,
+    ORDERED_APPENDS,
+    WITH_BODY,
+    Operation,
+    Parameter,
+    Returns,
+)
+from allsource.node.http.queries import (
+    CONSISTENCY,
+    DIRECTION,
+    LIMIT,
+    NOT_TYPES,
+    TIMEOUTS,
+    TIMES,
+    TYPES,
+    Query,
+)
+from allsource.node.http.submission import ServiceRoutes, effort_of, size_of
+from allsource.storage.model import deletions, queries
+from allsource.storage.model.append import deletion_request
+from allsource.storage.model.errors import OutcomeUnknown, UpgradeRequired
+from allsource.storage.model.events import Event, new_event_id
+from allsource.storage.model.expected import Expectation
+from allsource.storage.model.finding import (
+    CURSOR,
+    FindCursor,
+    FindEvents,
+    Found,
+    FoundPage,
+    MergedFind,
+    Search,
+)
+from allsource.storage.model.labels import LABELS_MAX
+from allsource.storage.subscriptions import searches
+
+ROUNDS_MAX = 32
+"""The most rounds of requests for one page. A page that needs more ends early."""
+BODY_BYTES_MAX = 64 << 10
+
+_LABELS = {"type": "array", "items": schemas.NAME, "minItems": 1, "maxItems": LABELS_MAX}
+_Restricted = Annotated[
+    bool,
+    Meta(
+        description="The caller may not read all streams, and the others were not searched.",
+        extra_json_schema={"const": True},
+    ),
+]
+
+
+class FoundEvents(TypedDict):
+    """A page of the events that have all the labels."""
+
+    next_from: Annotated[
+        str | None, Meta(description="The `from` of the next page; null if there are no more events.")
+    ]
+    restricted: NotRequired[_Restricted]
+    events: list[shapes.StoredEvent]
+
+
+class EraseByLabel(msgspec.Struct, forbid_unknown_fields=True):
+    """An erasure of the events that have all the labels."""
+
+    labels: Annotated[list[str], Meta(extra_json_schema=_LABELS)]
+    dry_run: Annotated[bool, Meta(description="Only report what would be erased.")] = False
+
+
+class ErasedByLabel(TypedDict):
+    """What was erased, or would be erased in a dry run."""
+
+    dry_run: bool
+    events: Annotated[int, Meta(ge=0, description="The number of events.")]
+    streams: Annotated[dict[str, int], Meta(description="The number of events for each stream.")]
+    restricted: NotRequired[_Restricted]
+
+
+class LabelRoutes(ServiceRoutes):
+    """The handlers."""
+
+    @Operation(
+        "GET /v1/events",
+        "findEvents",
+        {200: Returns("The page.", FoundEvents, is_page=True)},
+        errors=(*NEEDS_LEADER, UpgradeRequired),
+        parameters=(
+            Parameter(
+                "label",
+                "query",
+                "Only events with this label. It is required, and may be given several times.",
+                _LABELS,
+                ["customer:7"],
+                is_required=True,
+            ),
+            Parameter("tag", "query", "Only events of streams with this `{tag}`.", schemas.TAG),
+            Parameter(
+                "from",
+                "query",
+                "The `next_from` of the previous page, whose other parameters must be the same.",
+                {"type": "string", "pattern": f"^{CURSOR.pattern}$"},
+            ),
+            LIMIT,
+            DIRECTION,
+            *TIMES,
+            TYPES,
+            NOT_TYPES,
+            CONSISTENCY[0],
+            *TIMEOUTS,
+        ),
+    )
+    async def find(self, request: web.Request) -> web.Response:
+        """Find the events that have all the labels, in timestamp order, among the streams that the caller
+        may read.
+
+        A page may have fewer events than `limit`, or none, and still have a next page.
+        """
+        query = Query(request)
+        first = queries.find_read(
+            request.query.getall("label", ()),
+            query.limit(self.limits.read_events_max),
+            tag=query.optional("tag"),
+        )._replace(
+            forward=query.choice("direction", "forward", "backward"),
+            types=query.types("type"),
+            not_types=query.types("not_type"),
+            since_us=max(0, query.moment("since") or 0),
+            until_us=until_of(query.moment("until")),
+            local=query.is_local(),
+        )
+        start = query.optional("from")
+        merge = MergedFind(
+            first, self.partitions, first.limit, None if start is None else FindCursor.parse(start)
+        )
+        fetch = partial(self._fetch, request, self._timer(request))
+        events: list[Event] = []
+        size = 0
+        for _ in range(ROUNDS_MAX):
+            taken = await searches.next_events(merge, fetch)
+            events += taken
+            size += sum(len(event.data) + len(event.metadata) for event in taken)
+            if not merge.questions() or size >= self.limits.read_bytes_max:
+                break
+        next_from = None if merge.cursor is None else str(merge.cursor)
+        fields = {"next_from": next_from, **({"restricted": True} if merge.is_restricted else {})}
+        form = responses.form_of(request)
+        render = partial(responses.events_body, form, fields, events)
+        body = await connection_context_of(request).work(size, render)
+        return responses.answer(body, form, headers=responses.link_header(request, form, next_from))
+
+    @Operation(
+        "POST /v1/erasures",
+        "eraseByLabel",
+        {200: Returns("The erasures are committed, unless this was a dry run.", ErasedByLabel)},
+        errors=(*ORDERED_APPENDS, *WITH_BODY, UpgradeRequired, OutcomeUnknown),
+        parameters=TIMEOUTS,
+        body=EraseByLabel,
+        example={"labels": ["customer:7"], "dry_run": True},
+        note="If the cluster has a users file, this requires the roles `read` and `delete` on the streams.",
+    )
+    async def erase(self, request: web.Request) -> web.Response:
+        """Remove the data, metadata and labels of all events that have all the labels.
+
+        The streams are changed one at a time. After `outcome_unknown`, repeat the request.
+        """
+        body = await read_object(request, EraseByLabel, BODY_BYTES_MAX)
+        left_ms = self._timer(request)
+
+        async def erase(stream: str, versions: Sequence[int], expected: Expectation) -> None:
+            command = deletions.erasure(stream, versions, expected)
+            asked = deletion_request(command, new_event_id(), self.partitions)
+            await self.call(request, asked, AppendResult, left_ms())
+
+        async def fetch(read: Search) -> Found:
+            return await self._fetch(request, left_ms, read, is_kept=False)
+
+        erased = await searches.erase_by_label(
+            queries.find_read(body.labels), self.partitions, fetch, erase, dry_run=body.dry_run
+        )
+        result: ErasedByLabel = {
+            "dry_run": body.dry_run,
+            "events": erased.events,
+            "streams": erased.streams,
+        }
+        if erased.is_restricted:
+            result["restricted"] = True
+        return responses.respond(request, result)
+
+    async def _fetch(
+        self, request: web.Request, left_ms: Callable[[], int], read: Search, *, is_kept: bool = True
+    ) -> Found:
+        """Read one page. It stays charged to the memory budget only if it `is_kept` for the response."""
+        assert isinstance(read, FindEvents)
+        page = await self.call(request, read, FoundPage, left_ms())
+        context = connection_context_of(request)
+        events = await context.work(effort_of(page), page.events)
+        if not is_kept:
+            context.hold_ahead(-size_of(page))
+        return Found.of(read, page, events)
+
+    def _timer(self, request: web.Request) -> Callable[[], int]:
+        """A function that returns what is left of the request's timeout, in milliseconds."""
+        clock = asyncio.get_running_loop().time
+        ends = clock() + Query(request).timeout_ms(self.limits) / 1000
+        return lambda: max(1, int(1000 * (ends - clock())))

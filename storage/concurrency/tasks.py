@@ -1,0 +1,31 @@
+"""Runs many requests with a bounded number in flight."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from typing import TypeVar
+
+from allsource.storage.model.errors import AllsourceError
+
+IN_FLIGHT = 32
+
+_T = TypeVar("_T")
+
+
+async def for_each(items: Collection[_T], act: Callable[[_T], Awaitable[None]]) -> None:
+    """Act on several items at a time. After an error, finish those in flight, and raise it."""
+    remaining, errors = iter(items), list[AllsourceError]()
+
+    async def work() -> None:
+        for item in remaining:
+            if errors:
+                return
+            try:
+                await act(item)
+            except AllsourceError as error:
+                errors.append(error)
+
+    await asyncio.gather(*(work() for _ in range(min(len(items), IN_FLIGHT))))
+    if errors:
+        raise errors[0]

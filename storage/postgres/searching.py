@@ -1,0 +1,110 @@
+"""A repository's reads by label. One statement returns a page and the newest number, so both come from the
+same snapshot.
+
+The statement is a leapfrog join. Each step finds, for every item of the query, the furthest of its labels'
+next rows, and examines the event at the nearest of those numbers. The rarest label of each item therefore
+sets the number of steps, and a page takes a bounded number of them. Deleted and erased events have no rows
+in `event_labels`. `lookups` explains the form of the subqueries.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from typing import Any
+
+from allsource.storage.model.entry import NUMBERS_END
+from allsource.storage.model.finding import FindEvents, Found, Search, matching_events
+from allsource.storage.model.labels import Match
+from allsource.storage.model.partition import PARTITION_COUNT, SYSTEM_PREFIX, partition_of_tag
+from allsource.storage.model.times import as_datetime
+from allsource.storage.postgres.deleting import TAG_MARKS
+from allsource.storage.postgres.lookups import last_until
+from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
+
+LOOKUPS_MAX = 8192
+"""The most lookups in the index of labels for one page."""
+
+LAST_POSITION = "SELECT last_position FROM partitions WHERE partition_id = $1"
+LAST_NUMBER = f"""
+    SELECT greatest((SELECT tag_number FROM events WHERE tag = $2 ORDER BY tag_number DESC LIMIT 1),
+                    (SELECT position FROM marks WHERE partition_id = $1 AND name = '{TAG_MARKS}' || $2), 0)
+"""
+
+
+async def search(connection: Any, read: Search, *, has_label_tables: bool) -> Found:
+    """One page of a search. `connection` may also be a pool."""
+    query = read.query or (Match(),)
+    steps = LOOKUPS_MAX // max(1, sum(len(item.labels) for item in query))
+    since_us, until_us = (read.since_us, read.until_us) if isinstance(read, FindEvents) else (0, 0)
+    is_indexed = all(item.labels for item in query)
+    rows = await connection.fetch(
+        _statement(read.tag != "", read.forward, is_indexed, has_label_tables),
+        read.partition if isinstance(read, FindEvents) else partition_of_tag(read.tag, PARTITION_COUNT),
+        read.tag,
+        json.dumps([item._asdict() for item in query]),
+        list(read.not_types),
+        min(read.from_number, NUMBERS_END) or (1 if read.forward else NUMBERS_END),
+        as_datetime(since_us) if since_us else None,
+        as_datetime(until_us) if until_us else None,
+        steps,
+        read.limit,
+    )
+    last, step = rows[-1][:2]
+    if step is None:
+        return Found([], last, 0)
+    events = labelled_events_of([row[2:] for row in rows])
+    following = (events[-1].tag_number if read.tag else events[-1].position) + (1 if read.forward else -1)
+    has_more = (step == steps or len(events) == read.limit) and following <= last
+    return Found(matching_events(read, events), last, following if has_more else 0, events[-1].timestamp_us)
+
+
+@cache
+def _statement(has_tag: bool, forward: bool, is_indexed: bool, has_label_tables: bool) -> str:
+    """The statement for the arguments that `search` passes. It returns the matching events, and the event
+    of the last step if it has used all its steps. `is_indexed`: every item of the query has a label."""
+    key, number = ("tag = $2", "tag_number") if has_tag else ("partition_id = $1", "position")
+    last = LAST_NUMBER if has_tag else f"{LAST_POSITION} AND $2::text = ''"
+    low = f"CASE WHEN $6::timestamptz IS NULL THEN 0 ELSE {last_until(key, number, '< $6')} END + 1"
+    high = f"CASE WHEN $7::timestamptz IS NULL THEN last ELSE {last_until(key, number, '<= $7')} END"
+    start, beyond, order = "greatest($5::bigint, low) - 1", NUMBERS_END, f"> leap.number ORDER BY {number}"
+    if not forward:
+        start, beyond, order = "least($5::bigint, high) + 1", 0, f"< leap.number ORDER BY {number} DESC"
+    nearest, furthest = ("min", "max") if forward else ("max", "min")
+    if not is_indexed:
+        following = f"SELECT {number} FROM events WHERE {key} AND {number} {order} LIMIT 1"
+    elif has_label_tables:
+        following = f"""
+            SELECT {nearest}((
+                SELECT {furthest}(coalesce((
+                    SELECT {number} FROM event_labels WHERE {key} AND label = name AND {number} {order}
+                    LIMIT 1), {beyond}))
+                FROM unnest(item_labels) AS name))
+            FROM items"""
+    else:
+        following = "SELECT NULL::bigint"
+    labels = labels_column(has_label_tables)
+    return f"""
+        WITH RECURSIVE items (item_labels, item_types) AS MATERIALIZED (
+            SELECT * FROM json_to_recordset($3::text::json) AS item (labels text[], types text[])
+        ), bounds AS MATERIALIZED (
+            SELECT last, {low} AS low, {high} AS high FROM ({last}) AS newest (last)
+        ), leap (number, step) AS (
+            SELECT {start}, 0 FROM bounds
+            UNION ALL
+            SELECT following.number, step + 1 FROM leap, bounds, LATERAL ({following}) AS following (number)
+            WHERE following.number BETWEEN low AND high AND step < $8::integer
+        )
+        SELECT last, page.* FROM bounds LEFT JOIN (
+            SELECT step, {EVENT_COLUMNS}, {labels} FROM leap, LATERAL (
+                SELECT * FROM events WHERE {key} AND {number} BETWEEN leap.number AND leap.number
+                ORDER BY {number} LIMIT 1) AS event
+            WHERE step = $8 OR (
+                step > 0 AND NOT starts_with(stream_id, '{SYSTEM_PREFIX}')
+                AND octet_length(data) + octet_length(metadata_bytes) + encoding > 0
+                AND event_type <> ALL ($4::text[])
+                AND EXISTS (
+                    SELECT FROM items WHERE item_labels <@ coalesce({labels}, '{{}}')
+                    AND (item_types = '{{}}' OR event_type = ANY (item_types))))
+            LIMIT $9::bigint) AS page ON true
+    """

@@ -1,0 +1,169 @@
+"""Fills a page with the events that match a query, through the index of labels.
+
+`model.matching` finds the candidates and decides what matches, as it does for conditions. This module adds
+what a read needs: a range of numbers and times, the user's scope, and a bound on the work for one page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from allsource.storage.interface import Storage
+from allsource.storage.model.entry import Entry, LocatedPart
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.finding import FindEvents, Scope, Search
+from allsource.storage.model.log import TagSlice
+from allsource.storage.model.matching import ANY_LABEL, candidate_parts, matching_offsets
+from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
+from allsource.storage.reading.committed import last_of
+from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.runs import PageBuilder
+
+LOOKUPS_MAX: int = 96
+"""The most lookups in the index for one page, besides the first one of each label."""
+
+
+class LabelSearch:
+    """Fills one `page` with the events of a partition or a tag that match `read`.
+
+    Events are numbered by position, or by tag number. `last` is the newest committed number, and no entry
+    beyond it is fetched. Events of system streams, and of those outside the read's scope, are passed over.
+    """
+
+    def __init__(
+        self,
+        log: Storage,
+        entries: RecentEntries,
+        page: PageBuilder,
+        read: Search,
+        partition: int,
+        last: int,
+    ) -> None:
+        self.next_us = 0
+        """After `collect`: no event of a later page precedes this time in reading order."""
+        self._log = log
+        self._entries = entries
+        self._page = page
+        self._query = read.query or ()
+        self._partition = partition
+        self._tag = read.tag
+        self._last = last
+        self._forward = read.forward
+        self._from_number = read.from_number
+        self._scope: Scope | None = None
+        self._since_us = self._until_us = 0
+        if isinstance(read, FindEvents):
+            self._scope, self._since_us, self._until_us = read.scope, read.since_us, read.until_us
+        self._lookups_left = LOOKUPS_MAX + sum([len(item.labels) for item in self._query])
+        self._entry: Entry | None = None
+        """The entry that was fetched last. One entry can hold many candidates."""
+
+    def collect(self) -> int:
+        """Fill the page. Returns where the next page starts, or 0 at the end. Raises `Corrupt`."""
+        forward, last, wanted = self._forward, self._last, self._from_number
+        since_us, until_us = self._since_us, self._until_us
+        number = max(wanted, 1) if forward else min(wanted or last, last)
+        if self._page.is_full or not 1 <= number <= last:
+            return 0
+        if forward and since_us:
+            number = self._skip_to(since_us, number)
+        elif not forward and until_us:
+            number = self._skip_to(until_us + 1, number)
+        start = number
+        for row, is_candidate in candidate_parts(self._query, self._rows, number, forward=forward):
+            if row.first_number > last:
+                return 0
+            if (last_of(row) < number) if forward else (row.first_number > number):
+                continue  # an earlier item of the query has found this part
+            number = max(number, row.first_number) if forward else min(number, last_of(row))
+            is_exhausted = number != start and (self._lookups_left <= 0 or self._page.is_full)
+            if is_candidate or is_exhausted:
+                entry = self._entry_of(row)
+                self.next_us = time_us = entry.timestamp_us
+                if (0 < until_us < time_us) if forward else (time_us < since_us):
+                    return 0
+                if is_exhausted:
+                    return number
+                number = self._add(entry, row, number)
+                if self._page.events_left <= 0 or self._page.bytes_left <= 0:
+                    return number if number <= last else 0
+        return 0
+
+    def _add(self, entry: Entry, row: TagSlice, number: int) -> int:
+        """Add a candidate's events from `number` on, if any matches. Returns the next number to read."""
+        page, first = self._page, row.first_number
+        located = self._part_of(entry, row)
+        part, offset = located.part, number - first
+        stream, match = part.stream, -1
+        is_visible = stream[:1] != SYSTEM_PREFIX and (self._scope is None or self._scope.covers(stream))
+        if is_visible and page.covers(entry, located):
+            offsets = matching_offsets(
+                self._query,
+                part,
+                page.state_of(stream),
+                lambda: entry.chunks(located),
+                offset if self._forward else 0,
+            )
+            match = next(offsets, -1)
+        if self._forward:
+            if match < 0:
+                return first + part.count
+            return first + match + page.add(entry, located, match, part.count - 1)
+        if not 0 <= match <= offset:
+            return first - 1
+        number -= page.add_backward(entry, located, offset)
+        page.deleted = 0  # a deleted event matches nothing
+        return number
+
+    def _skip_to(self, time_us: int, number: int) -> int:
+        """Move `number` in reading order to where the rows of the query's first label cross a time.
+        Forward, the result is at that time or later, and backward it is earlier.
+
+        This is a binary search. Its first probe is at `number`, which is usually in the range already.
+        """
+        label = self._query[0].labels[0]
+        nearest = self._rows(label, number, 1)
+        if not nearest or nearest[0].first_number > self._last:
+            return number
+        if (self._entry_of(nearest[0]).timestamp_us >= time_us) == self._forward:
+            return number
+        low, high = (number, self._last + 1) if self._forward else (1, number + 1)
+        while low < high:
+            middle = (low + high) // 2
+            rows = self._log.label_slices(
+                self._partition, label, self._tag, middle, forward=True, slices_max=1
+            )
+            if rows and rows[0].first_number < high and self._entry_of(rows[0]).timestamp_us < time_us:
+                low = last_of(rows[0]) + 1
+            else:
+                high = middle
+        return low if self._forward else low - 1
+
+    def _rows(self, label: str, number: int, most: int) -> Sequence[TagSlice]:
+        self._lookups_left -= 1
+        log, partition, tag = self._log, self._partition, self._tag
+        if label == ANY_LABEL:
+            return log.tag_slices(partition, tag, number, forward=self._forward, slices_max=most)
+        return log.label_slices(partition, label, tag, number, forward=self._forward, slices_max=most)
+
+    def _entry_of(self, row: TagSlice) -> Entry:
+        entry = self._entry
+        if entry is None or entry.index != row.index:
+            self._entry = entry = self._entries.at(self._partition, [row.index], in_passing=True)[0]
+            self._page.charge(entry)
+        return entry
+
+    def _part_of(self, entry: Entry, row: TagSlice) -> LocatedPart:
+        """The part of the entry that the row points to. Raises `Corrupt` if it does not match the row."""
+        parts = entry.located_parts()
+        if row.part < len(parts):
+            located = parts[row.part]
+            part = located.part
+            number = part.first_tag_number if self._tag else located.first_position
+            if (number, part.count) == row[:2] and self._tag in ("", tag_of(part.stream)):
+                return located
+        raise Corrupt(
+            f"partition {self._partition}: the index says that part {row.part} of entry {row.index} holds"
+            f" the events from number {row.first_number}, and it does not",
+            partition=self._partition,
+        )

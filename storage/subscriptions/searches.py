@@ -1,0 +1,143 @@
+"""Searches by label that take several requests: `find`, a tag's query, and erasure by label.
+
+Clients, repositories and the HTTP API supply a function that fetches one page. An error of any request
+ends the search, so a result never lacks the events of an unavailable partition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.errors import (
+    AllsourceError,
+    NotFound,
+    OutcomeUnknown,
+    StreamDeleted,
+    TooLarge,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import Event
+from allsource.storage.model.expected import NEVER_MET, Expectation
+from allsource.storage.model.finding import FindEvents, Found, MergedFind, Search, TagEventList, seen_up_to
+from allsource.storage.model.pages import ReadTag
+from allsource.storage.model.printable import pluralize
+
+PAGE_EVENTS = 1000
+
+Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
+"""Reads one page."""
+Erase: TypeAlias = Callable[[str, Sequence[int], Expectation], Awaitable[object]]
+"""Erases versions of a stream, if it has the expected version."""
+
+
+async def next_events(merge: MergedFind, fetch: Fetch) -> list[Event]:
+    """Send one round of requests, and return the events that are then known to come next."""
+
+    async def ask(read: FindEvents) -> None:
+        merge.answered(read, await fetch(read))
+
+    await for_each(merge.questions(), ask)
+    return merge.take()
+
+
+async def find(
+    first: FindEvents, partition_count: Callable[[], int], page: int, fetch: Fetch
+) -> AsyncGenerator[Event, None]:
+    """Up to `first.limit` events in the order of `find`. The partitions are counted when the iteration
+    begins, which is when a closed client or repository raises."""
+    merge = MergedFind(first, partition_count(), page)
+    while merge.questions():
+        for event in await next_events(merge, fetch):
+            yield event
+
+
+async def read_matching(read: ReadTag, fetch: Fetch) -> TagEventList:
+    """Up to `read.limit` events of a tag that match the read's query. A forward read continues at least to
+    the end that its first page reported."""
+    events, most = TagEventList(), read.limit
+    found = await fetch(read._replace(limit=min(most, PAGE_EVENTS)))
+    end = found.last_number
+    events += found.events
+    while len(events) < most and 0 < found.next_from <= end:
+        limit = min(most - len(events), PAGE_EVENTS)
+        found = await fetch(read._replace(from_number=found.next_from, limit=limit))
+        events += found.events
+    events.next_from = found.next_from
+    events.last_number = seen_up_to(read, found.last_number if read.forward else end, found.next_from)
+    return events
+
+
+@dataclass(frozen=True, slots=True)
+class LabelErasure:
+    """What `erase_by_label` has erased, or would erase in a dry run.
+
+    `streams` has the number of events for each stream. `is_restricted` means that the user may not read
+    all streams. The other streams were not searched, and may still have such events.
+    """
+
+    streams: dict[str, int]
+    is_restricted: bool = False
+
+    @property
+    def events(self) -> int:
+        """The number of events."""
+        return sum(self.streams.values())
+
+
+async def erase_by_label(
+    first: FindEvents, partition_count: int, fetch: Fetch, erase: Erase, *, dry_run: bool
+) -> LabelErasure:
+    """Erase the events that `first` finds, one stream at a time.
+
+    Nothing is erased until the search is complete and the user is known to have the grant for each stream.
+    An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
+    """
+    merge = MergedFind(first, partition_count, PAGE_EVENTS)
+    versions: dict[str, list[int]] = {}
+    while merge.questions():
+        for event in await next_events(merge, fetch):
+            versions.setdefault(event.stream, []).append(event.version)
+    planned = {stream: len(versions[stream]) for stream in sorted(versions)}
+
+    async def check_grant(stream: str) -> None:
+        with suppress(WrongExpectedVersion, NotFound, StreamDeleted):  # they come after the grant's check
+            await erase(stream, versions[stream][:1], NEVER_MET)
+
+    await for_each(planned, check_grant)
+    if dry_run:
+        return LabelErasure(planned, merge.is_restricted)
+    erased: dict[str, int] = {}
+    refusals: list[TooLarge] = []
+
+    async def erase_stream(stream: str) -> None:
+        try:
+            await erase(stream, versions[stream], "any")
+        except (NotFound, StreamDeleted):
+            pass  # it was deleted after the search, with these events
+        except TooLarge as error:  # a repeated call would stop here again, and never reach the others
+            refusals.append(TooLarge(f"stream {stream!r}: {error.message}", **error.details))
+        else:
+            erased[stream] = planned[stream]
+
+    try:
+        await for_each(planned, erase_stream)
+        if refusals:
+            raise refusals[0]
+    except AllsourceError as error:
+        raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
+    return LabelErasure(dict(sorted(erased.items())), merge.is_restricted)
+
+
+def _incomplete(erased: int, planned: int, error: AllsourceError) -> OutcomeUnknown:
+    """The error for an erasure that has begun. It is never a definite one, which would claim that nothing
+    has changed."""
+    return OutcomeUnknown(
+        f"the erasure stopped after at least {erased} of {pluralize(planned, 'event')}, and it is safe to"
+        f" repeat it: {error.message}",
+        erased=erased,
+        cause=error.code,
+    )
