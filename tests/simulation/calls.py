@@ -8,18 +8,19 @@ They do not check the result that the caller received.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import count
 from random import Random
 from typing import TYPE_CHECKING
 
 import msgpack
 
+from allsource.client import Client
 from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
 from allsource.client.cluster_map import LeaderCache
 from allsource.client.errors import ClientClosed
-from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendRequest, PageRead, Request, Result
+from allsource.storage.model.clock import newest_timestamp
 from allsource.storage.model.errors import AllsourceError
 from tests.simulation.history import AppendOperation, History, Intent
 from tests.simulation.node_code import handler_of
@@ -42,18 +43,20 @@ class Calls:
         nodes: Sequence[SimNode],
         history: History,
         loop: asyncio.AbstractEventLoop,
-        gate: InflightLimit,
+        client: Client,
     ) -> None:
         self.map = LeaderCache()
         self.map.learn_cluster(plan.partitions, {})
         self.is_closed = False
+        self.delay_us: Callable[[], int] = int
+        """How much longer than usual the next request takes to arrive."""
         self._number = number
         self._random = Random(f"calls {plan.seed} {number}")
         self._world = world
         self._nodes = nodes
         self._history = history
         self._loop = loop
-        self._gate = gate
+        self._gate, self._clock = client._inflight, client._clock
         self._ids = count(1)
         self._connection = Connection()
         self._asked: set[SimNode] = set()
@@ -118,7 +121,9 @@ class Calls:
         call.attempts += 1
         node = self._choose(call)
         call.sent_at = self._loop.time()
-        self._world.after(ONE_WAY_US, self._arrive, call, call.attempts, node, node.incarnation)
+        self._world.after(
+            ONE_WAY_US + self.delay_us(), self._arrive, call, call.attempts, node, node.incarnation
+        )
         self._world.after(SILENCE_US, self._look, call, call.attempts, node, node.incarnation)
 
     def _choose(self, call: Call) -> SimNode:
@@ -163,6 +168,7 @@ class Calls:
         if outcome is None:
             call.lose_attempt()
         elif not isinstance(outcome, AllsourceError):
+            self._clock.advance(newest_timestamp(outcome))
             call.future.set_result(call.own(outcome))
             return
         elif judge(call, outcome, node) is RetryAction.SETTLE:

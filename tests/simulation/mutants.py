@@ -43,6 +43,7 @@ from tests.simulation.group_mutants import GROUP_MUTANTS
 from tests.simulation.member_mutants import MEMBER_MUTANTS
 from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
+from tests.simulation.order_mutants import ORDER_MUTANTS
 from tests.simulation.service_mutants import SERVICE_MUTANTS
 
 
@@ -449,6 +450,9 @@ MUTANTS: dict[str, Mutant] = {
     **{
         name: Mutant(what, broken=broken, theme="consumed")
         for name, (what, broken) in GROUP_MUTANTS.items()
+    },
+    **{
+        name: Mutant(what, broken=broken, theme="ordered") for name, (what, broken) in ORDER_MUTANTS.items()
     },
     **{
         name: Mutant(what, broken=broken, theme="disasters")

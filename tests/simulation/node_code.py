@@ -126,7 +126,7 @@ class NodeCode(RequestHandler):
             instruments,
             retry=wait_queue.retry,
             now_us=node.clock,
-            wall_us=self._wall_us if node.plan.load.deletions else node.clock,
+            wall_us=self._wall_us if node.plan.load.deletions or node.plan.wall_errors_us else node.clock,
             scheduler=Scheduler(),
         )
         pages, loop = Pages(log, entries, limits), Loop(node)
@@ -157,8 +157,9 @@ class NodeCode(RequestHandler):
         )
 
     def _wall_us(self) -> int:
-        """Roughly synchronized wall clocks, which the deduplication window needs."""
-        return self._node.world.now + 1000 * self._node.number
+        """Roughly synchronized wall clocks, which the deduplication window and ordered reading need."""
+        node, errors_us = self._node, self._node.plan.wall_errors_us
+        return node.world.now + (errors_us[node.number] if errors_us else 1000 * node.number)
 
     # -- requests
 

@@ -168,6 +168,10 @@ class Plan:
     """The number of subscribers (real node code only)."""
     workers: int = 0
     """The number of members of a consumer group (real node code only)."""
+    reacting_writers: int = 0
+    """The number of writers whose causes ordered readers must deliver first (real node code only)."""
+    wall_errors_us: tuple[int, ...] = ()
+    """How far each node's wall clock is ahead of the true time."""
     founders: int = 0
     """How many nodes found the cluster; the others may join it (`operator`). 0: all nodes are permanent
     members, and there is no cluster map."""

@@ -21,6 +21,7 @@ from allsource.cluster.consensus.leadership import STUCK_SUSPICIONS_MAX
 from allsource.cluster.membership.placement import owners, replica_sets
 from allsource.storage.model.entry import GAP
 from tests.simulation.availability import Availability
+from tests.simulation.causes import CausalLoad
 from tests.simulation.checkers import Evidence, judge
 from tests.simulation.clients import Client
 from tests.simulation.disasters import continue_after
@@ -106,6 +107,11 @@ class Simulation:
             if plan.workers and follows
             else None
         )
+        self.causal_load = (
+            CausalLoad(self.world, plan, self.nodes, self.history, self.invariants)
+            if plan.reacting_writers and follows
+            else None
+        )
         self.scavengers = [Scavenger(node) for node in self.nodes] if plan.load.deletions else []
         self.operator = Operator(self.world, plan, self.nodes, self.invariants) if plan.founders else None
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
@@ -162,6 +168,8 @@ class Simulation:
             finally:
                 if self.workers is not None:
                     self.workers.end()
+                if self.causal_load is not None:
+                    self.causal_load.end()
 
     def _run(self) -> None:
         self._suffer()
@@ -190,6 +198,8 @@ class Simulation:
             scavenger.start()
         if self.workers is not None:
             self.workers.start()
+        if self.causal_load is not None:
+            self.causal_load.start()
         self.faults.schedule()
         if self.operator is not None:
             self.operator.start()
@@ -396,6 +406,11 @@ class Simulation:
             self._demand_that_nothing_is_missed()
         if self.workers is not None:
             self._demand_that_all_is_handled(self.workers)
+        if (load := self.causal_load) is not None:
+            self._wait(
+                "an ordered subscriber gets everything", lambda: not load.missing(), late=5 * STUCK_US
+            )
+            load.end()
         self._wait("all replicas are equal", self._replicas_agree)
         if self.scavengers:
             self._demand_that_data_is_removed()

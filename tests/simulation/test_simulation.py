@@ -98,7 +98,9 @@ def _trace(seed: int) -> list[str]:
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("options", [(), ("--theme", "consumed"), ("--theme", "absences")])
+@pytest.mark.parametrize(
+    "options", [(), ("--theme", "consumed"), ("--theme", "absences"), ("--theme", "ordered")]
+)
 def test_a_schedule_does_not_depend_on_how_python_hashes(options: tuple[str, ...]) -> None:
     """Strings hash differently in every process, so this detects code that iterates over a set."""
     told = [_told_by_a_process(hash_seed, *options) for hash_seed in ("1", "2")]

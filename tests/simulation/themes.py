@@ -16,6 +16,7 @@ from tests.simulation.plan import (
     HARMLESS,
     MEMBERSHIP,
     MILLISECOND,
+    SECOND,
     DiskPlan,
     Fault,
     LoadPlan,
@@ -450,6 +451,25 @@ def _consumed(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _ordered(plan: Plan, random: Random) -> Plan:
+    """Writers react to each other's events in several partitions, and ordered readers follow. The leaders'
+    clocks differ by up to 2 s, and nodes are killed."""
+    plan = _one_group(plan, random)
+    kinds = {"crash": 0.6, "crash_leader": 0.6, "isolate_leader": 0.2, "pause": 0.2}
+    errors_us = [0, 2 * SECOND] + [random.randrange(2 * SECOND) for _ in range(plan.nodes - 2)]
+    return replace(
+        plan,
+        real_node=True,
+        reacting_writers=random.choice((2, 4)),
+        wall_errors_us=tuple(random.sample(errors_us, plan.nodes)),
+        partitions=random.choice((2, 3, 6)),
+        network=replace(plan.network, ordered=True, drop=0.0, duplicate=0.0, late=0.0),
+        load=_busy(plan, 1, 10),
+        faults=draw_faults(random, kinds, plan.nodes, plan.consensus, plan.duration_us),
+        minority="as_is",
+    )
+
+
 def _absences(plan: Plan, random: Random) -> Plan:
     """Replicas are away while most events are deleted and scavenged, and then catch up over gaps, often
     slowly. A leader that is cut off just after its election returns with a no-op where the others have a
@@ -575,6 +595,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "idle": (0, _idle),
     "followed": (0, _followed),
     "consumed": (0, _consumed),
+    "ordered": (0, _ordered),
     "members": (2, _members),
     "exchanges": (1, _exchanges),
     "disasters": (0, _disasters),  # `draw` gives it every other seed of `members`

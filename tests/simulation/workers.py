@@ -54,7 +54,32 @@ class NotRepairedYet(Exception):
     """Raised by a handler until its event is repaired."""
 
 
-class WorkGroup:
+class Programs:
+    """Processes that run the real client code against the simulated nodes."""
+
+    def __init__(
+        self, world: World, plan: Plan, nodes: Sequence[SimNode], history: History, invariants: Invariants
+    ) -> None:
+        self.world = world
+        self.plan = plan
+        self.invariants = invariants
+        self._nodes = nodes
+        self._history = history
+
+    def client(self, number: int, loop: ProcessLoop) -> Client:
+        """A client of a process."""
+        client = Client(
+            "127.0.0.1:1",
+            secret="simulated",
+            compression=False,
+            timeout_s=self.plan.load.timeout_us / SECOND,
+        )
+        calls = Calls(number, self.world, self.plan, self._nodes, self._history, loop, client)
+        client._dispatcher = calls  # type: ignore[assignment]
+        return client
+
+
+class WorkGroup(Programs):
     """The simulated consumer group: starts its members, injects faults, and checks their handler calls."""
 
     def __init__(
@@ -65,14 +90,10 @@ class WorkGroup:
         history: History,
         invariants: Invariants,
     ) -> None:
-        self.world = world
-        self.plan = plan
-        self.invariants = invariants
+        super().__init__(world, plan, nodes, history, invariants)
         self.random = Random(f"workers {plan.seed}")
         self.concurrency = self.random.choice((1, 1, 3))
         self.is_mended = False
-        self._nodes = nodes
-        self._history = history
         self._canonical: Sequence[CommittedLog] = invariants.canonical
         self._numbers = count(FIRST_NUMBER)
         self._handled: dict[str, int] = {}
@@ -92,18 +113,6 @@ class WorkGroup:
         """Add a member."""
         if not self._is_over:
             self._workers.append(Worker(self, next(self._numbers)))
-
-    def client(self, number: int, loop: ProcessLoop) -> Client:
-        """A client of a process."""
-        client = Client(
-            "127.0.0.1:1",
-            secret="simulated",
-            compression=False,
-            timeout_s=self.plan.load.timeout_us / SECOND,
-        )
-        calls = Calls(number, self.world, self.plan, self._nodes, self._history, loop, client._inflight)
-        client._dispatcher = calls  # type: ignore[assignment]
-        return client
 
     # -- what may go wrong with members
 
@@ -207,7 +216,7 @@ class Process:
     """A process that runs one coroutine with a client of its own."""
 
     def __init__(
-        self, group: WorkGroup, number: int, main: Callable[[Client], Coroutine[Any, Any, None]]
+        self, group: Programs, number: int, main: Callable[[Client], Coroutine[Any, Any, None]]
     ) -> None:
         self.group = group
         self.is_gone = False
@@ -221,12 +230,13 @@ class Process:
         unwind."""
         if not self.is_gone:
             self.is_gone = True
-            self._calls.close()
+            self.calls.close()
             self._main.cancel()
             self.loop.end()
 
     @property
-    def _calls(self) -> Calls:
+    def calls(self) -> Calls:
+        """The dispatcher of its client."""
         calls = self._client._dispatcher
         assert isinstance(calls, Calls)
         return calls
@@ -234,7 +244,7 @@ class Process:
     def _ended(self, main: asyncio.Task[None]) -> None:
         if not self.is_gone:
             self.is_gone = True
-            self._calls.close()
+            self.calls.close()
             if main.cancelled() or main.exception() is not None:
                 self._failed(
                     {"message": "it ended", "exception": None if main.cancelled() else main.exception()}
@@ -249,6 +259,8 @@ class Process:
 
 class Worker(Process):
     """A member of the group."""
+
+    group: WorkGroup
 
     def __init__(self, group: WorkGroup, number: int) -> None:
         self._random = Random(f"worker {group.plan.seed} {number}")
@@ -304,5 +316,6 @@ def in_virtual_time(seed: int) -> Iterator[None]:
         mock.patch.object(coordinator_module, "SESSION_US", GIVEN_UP_US),
         mock.patch.object(coordinator_module, "SETTLING_US", coordinator_module.SETTLING_US // QUICKER),
         mock.patch.object(logging.getLogger("allsource.consumer"), "disabled", True),
+        mock.patch.object(logging.getLogger("allsource.reader"), "disabled", True),
     ):
         yield
