@@ -96,6 +96,20 @@ async def test_tags_and_marks(names: dict[str, Any]) -> None:
     assert (await client.read_mark(3, "mailer")).position == 200
 
 
+async def test_conditions(names: dict[str, Any]) -> None:
+    enrol, unique, check = snippets("conditions")
+    client = names["client"]
+    await run(enrol, names)
+    assert sum(await asyncio.gather(*[names["enrol"](f"s{n}", "maths") for n in range(33)])) == 30
+    assert sum(await asyncio.gather(*[names["enrol"]("ada", f"c{n}") for n in range(7)])) == 5
+    await run(unique, names)
+    with pytest.raises(names["ConditionFailed"]):
+        await run(unique, names)
+    await client.append("customer-{ada}", NewEvent.json("Registered"))
+    await run(check, names)
+    assert [event.type for event in (await client.read_tag("ada")).events] == ["Registered", "OrderPlaced"]
+
+
 async def test_subscribing(names: dict[str, Any]) -> None:
     snippet, _ = snippets("subscriptions")
     await names["client"].append("order-1", [NewEvent.json(name) for name in ("Paid", "Sent", "Paid")])

@@ -9,13 +9,16 @@ writes, and the decision is made afterwards from its result. A rejection rolls t
 In a schema with deletions, a trigger refuses that statement if the stream or the event id is deleted. The
 next attempt then decides first.
 
+The search for a condition's match takes one bounded step under the lock. If that does not reach the tag's
+end, the transaction is rolled back (`LongSearch`), and the search catches up without the lock.
+
 A deletion is an append too. Its transaction also changes the rows that it concerns (`deleting`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any
 from uuid import UUID
@@ -35,15 +38,17 @@ from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import Deletion, DeletionState, applied
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
-from allsource.storage.model.errors import EventIdConflict, InvalidRequest
+from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import DELETIONS, tag_of
 from allsource.storage.model.times import time_of_append
 from allsource.storage.postgres import deleting
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
+from allsource.storage.postgres.searching import search
 from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
@@ -71,6 +76,10 @@ class LostRace(Exception):
     """Another writer changed a stream without the partition's lock, or just stored the same ids. Retry."""
 
 
+class LongSearch(Exception):
+    """One step did not finish a condition's search. Call `Appending.catch_up`, and run the append again."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Log:
     """The view of a partition that `model.append.decide` gets under the lock. There is no log, so a `Place`
@@ -83,6 +92,8 @@ class _Log:
     marks: Mapping[str, MarkAt]
     records: Mapping[str, deleting.Record] = field(default_factory=dict)
     """For the streams that are deleted, or that the append deletes from."""
+    match: Matched | Unfinished | None = None
+    """The result of a step of the condition's search."""
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self.known
@@ -102,8 +113,8 @@ class _Log:
     def mark(self, name: str) -> MarkAt | None:
         return self.marks.get(name)
 
-    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | None:
-        raise InvalidRequest("this version cannot check conditions in PostgreSQL")
+    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
+        return self.match
 
 
 @dataclass(slots=True)
@@ -117,6 +128,10 @@ class Appending:
     window_start_us: int = 0
     """The time at which the deduplication window begins."""
     decides_first: bool = False
+    has_label_tables: bool = False
+    """Whether the schema is known to have them."""
+    checked_to: int = 0
+    """The tag number up to which no event matches the condition."""
 
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
@@ -133,6 +148,27 @@ class Appending:
         except driver().UniqueViolationError as error:
             self.decides_first = True
             raise LostRace from error
+
+    async def catch_up(self, pool: Any) -> None:
+        """Continue a `LongSearch` up to its last step."""
+        while isinstance(await self._search(pool), Unfinished):
+            pass
+
+    async def _search(self, connection: Any) -> Matched | Unfinished | None:
+        """One step of the condition's search, on a connection or a pool. It advances `checked_to`."""
+        condition = self.request.condition
+        assert condition is not None
+        if not self.has_label_tables:
+            self.has_label_tables = (await connection.fetch(f"SELECT {HAS_LABEL_TABLES}"))[0][0]
+        first = max(condition.after, self.checked_to) + 1
+        read = ReadTag(tag_of(self.request.parts[0].stream), first, 1, query=condition.query)
+        found = await search(connection, read, has_label_tables=self.has_label_tables)
+        if found.events:
+            return Matched(found.events[0].tag_number, 0)
+        if not found.next_from:
+            return None
+        self.checked_to = found.next_from - 1
+        return Unfinished(self.checked_to)
 
     async def _write_then_decide(self, connection: Any) -> AppendResult | None:
         """Returns None, and writes nothing, if the append looks like a retry or a conflict."""
@@ -161,9 +197,12 @@ class Appending:
     async def _decide_then_write(self, connection: Any) -> AppendResult:
         command = deletion_in(self.request)
         log, position, timestamp_us = await self._look(connection, command)
-        decision = decide(self.request, self.checked, log)
-        assert not isinstance(decision, Unfinished), "`_Log` has the result of the whole search"
-        match decision:
+        condition = self.request.condition
+        if condition is not None and condition.after < log.tags[tag_of(self.request.parts[0].stream)]:
+            log = replace(log, match=await self._search(connection))
+        match decide(self.request, self.checked, log):
+            case Unfinished():
+                raise LongSearch
             case DuplicateIds(place):
                 stored, content = await self._stored(connection, place.index, timestamp_us)
                 is_deleted = bool(content) and not any(content)

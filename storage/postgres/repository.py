@@ -56,7 +56,7 @@ from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres import deleting
-from allsource.storage.postgres.appending import Appending, LostRace
+from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.postgres.failures import connection_errors, explain, is_transient
@@ -185,14 +185,19 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if request.labels and not self._has_label_tables:
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
-        if not (request.parts and request.parts[0].stream.startswith(DELETIONS)):
-            return await self._transact(appending.run)
+        appending.has_label_tables = self._has_label_tables
 
         async def delete(connection: Any) -> AppendResult:
             await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
             return await appending.run(connection)
 
-        return await self._transact(delete)
+        if request.parts and request.parts[0].stream.startswith(DELETIONS):
+            return await self._transact(delete)
+        while True:
+            try:
+                return await self._transact(appending.run)
+            except LongSearch:
+                await appending.catch_up(self._pool)
 
     async def _transact(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run an append in a transaction, with retries. The module docstring lists the outcomes."""

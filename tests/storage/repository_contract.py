@@ -31,6 +31,7 @@ from allsource.storage.repository import EventStreamRepository
 from tests.foreign import foreign_event
 from tests.storage.calls_contract import CallsContract
 from tests.storage.clock_contract import ClockContract
+from tests.storage.condition_contract import ConditionContract
 from tests.storage.decision_contract import DecisionContract
 from tests.storage.following_contract import FollowingContract
 from tests.storage.label_contract import LabelContract
@@ -45,6 +46,7 @@ class RepositoryContract(
     WritingContract,
     DecisionContract,
     TagContract,
+    ConditionContract,
     LabelContract,
     FollowingContract,
     CallsContract,

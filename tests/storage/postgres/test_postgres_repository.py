@@ -39,9 +39,11 @@ from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepo
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
+from tests.storage.decision_contract import drawn_seed
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
+from tests.support import conditional_writers
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.postgres
@@ -570,6 +572,26 @@ async def test_each_version_has_one_winner_among_four_processes(
         await writers.check()
     winners = {a.writer.rpartition("-")[0] for a in attempts if a.outcome == ACKNOWLEDGED}
     assert len(winners) == PROCESSES, "each process has won something"
+
+
+async def test_a_replay_confirms_the_conditions_of_four_processes(postgres_url: str) -> None:
+    pipe, seed, each = asyncio.subprocess.PIPE, drawn_seed(), conditional_writers.WRITERS // PROCESSES
+    command = (sys.executable, "-m", conditional_writers.__name__, postgres_url, str(seed))
+    processes = [
+        await asyncio.create_subprocess_exec(
+            *command, str(n * each), str(each), "10", stdin=pipe, stdout=pipe
+        )
+        for n in range(PROCESSES)
+    ]
+    for process in processes:
+        assert await process.stdout.readline() == b"ready\n"
+    record = conditional_writers.Record()
+    for out, _ in await asyncio.gather(*[process.communicate(b"go\n") for process in processes]):
+        record.add(conditional_writers.Record(**pickle.loads(bytes.fromhex(out.decode()))))
+    async with open_repository(postgres_url) as events:
+        stored = await events.read_tag(conditional_writers.TAG, limit=None)
+    assert list(conditional_writers.complaints(record, stored)) == []
+    assert record.rejected
 
 
 # -- in SQL
