@@ -7,6 +7,7 @@ Two settings store their events in allsource::
 
 factory       `AllsourceFactory`, which the library finds in this module, and its settings
 recorders     the library's four recorders; async_recorders has them for asyncio
+dcb           the recorder of applications with dynamic consistency boundaries
 subscription  subscriptions to an application's sequence
 context       the recorders' operations, which run in the repository's event loop
 sequences     maps a context's events to streams, versions and tag numbers
@@ -30,6 +31,7 @@ from allsource.eventsourcing.async_recorders import (
     AsyncAllsourceProcessRecorder,
     AsyncAllsourceTrackingRecorder,
 )
+from allsource.eventsourcing.dcb import AllsourceDCBRecorder
 from allsource.eventsourcing.factory import AllsourceFactory
 from allsource.eventsourcing.library import StaleAggregateError
 from allsource.eventsourcing.recorders import (
@@ -42,6 +44,7 @@ from allsource.eventsourcing.recorders import (
 __all__ = [
     "AllsourceAggregateRecorder",
     "AllsourceApplicationRecorder",
+    "AllsourceDCBRecorder",
     "AllsourceFactory",
     "AllsourceProcessRecorder",
     "AllsourceTrackingRecorder",

@@ -17,7 +17,12 @@ from eventsourcing.utils import Environment, resolve_topic
 
 from allsource.eventsourcing.async_recorders import AsyncAllsourceRecorder
 from allsource.eventsourcing.context import EVENTS, SNAPSHOTS
-from allsource.eventsourcing.library import InfrastructureFactoryError, StaleAggregateError
+from allsource.eventsourcing.dcb import AllsourceDCBRecorder
+from allsource.eventsourcing.library import (
+    DCBInfrastructureFactory,
+    InfrastructureFactoryError,
+    StaleAggregateError,
+)
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,
     AllsourceApplicationRecorder,
@@ -89,7 +94,9 @@ class CacheCheck:
         return recorder.repository.call(recorder.context.sequences.removals, aggregate)
 
 
-class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):
+class AllsourceFactory(
+    InfrastructureFactory[AllsourceTrackingRecorder], DCBInfrastructureFactory[AllsourceTrackingRecorder]
+):
     """The library's infrastructure factory. Each setting may have the application's name as a prefix
     (``BANKACCOUNTS_ALLSOURCE_URL``):
 
@@ -142,6 +149,10 @@ class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):
     def process_recorder(self) -> ProcessRecorder:
         """``PROCESS_RECORDER_TOPIC`` names another class."""
         return self._made(AllsourceProcessRecorder, self.PROCESS_RECORDER_TOPIC)
+
+    def dcb_recorder(self) -> AllsourceDCBRecorder:
+        """For an application with dynamic consistency boundaries."""
+        return AllsourceDCBRecorder(self.repository, self.context)
 
     def event_store(self, *arguments: Any, **named: Any) -> Any:
         """The library's event store, with a `CacheCheck` if the application caches aggregates."""

@@ -1,8 +1,9 @@
 """The errors of the `eventsourcing` library, and the differences between its versions.
 
 Version 9 has UUIDs or strings as originator ids, and calls a source `application_name`. From version 10 on,
-ids are strings, a source is a `context_name`, and an event has its own UUID and metadata. This module
-detects the fields rather than the version number, because version 10 is a pre-release.
+ids are strings, a source is a `context_name`, and an event has its own UUID and metadata. The classes
+`DCB...` are then called `Dcb...`. This module detects the fields and names rather than the version
+number, because version 10 is a pre-release.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from allsource.storage.model.errors import (
     AllsourceError,
+    ConditionFailed,
     EventIdConflict,
     EventsDeleted,
     InvalidRequest,
@@ -55,9 +57,36 @@ else:  # version 10 has most of them in a module of their own
         for name in ("InfrastructureFactoryError", "IntegrityError", "OperationalError", "ProgrammingError")
     )
 
+if TYPE_CHECKING:
+    from eventsourcing.dcb.api import (
+        DCBEvent,
+        DCBReadResponse,
+        DCBRecorder,
+        DCBSequencedEvent,
+        DCBSubscription,
+    )
+    from eventsourcing.dcb.persistence import DCBInfrastructureFactory
+else:
+    _dcb = {
+        name.replace("Dcb", "DCB"): value
+        for home in ("api", "persistence")
+        for name, value in vars(import_module(f"eventsourcing.dcb.{home}")).items()
+    }
+    DCBEvent, DCBReadResponse, DCBRecorder, DCBSequencedEvent, DCBSubscription, DCBInfrastructureFactory = (
+        _dcb[f"DCB{name}"]
+        for name in (
+            "Event",
+            "ReadResponse",
+            "Recorder",
+            "SequencedEvent",
+            "Subscription",
+            "InfrastructureFactory",
+        )
+    )
+
 _SOURCE, _POSITION = (field.name for field in fields(Tracking))
 
-_CONFLICTS = (EventIdConflict, MarkRefused, WrongExpectedTag, WrongExpectedVersion)
+_CONFLICTS = (ConditionFailed, EventIdConflict, MarkRefused, WrongExpectedTag, WrongExpectedVersion)
 
 
 def tracked(tracking: Any) -> tuple[str, int]:
@@ -68,6 +97,12 @@ def tracked(tracking: Any) -> tuple[str, int]:
 __all__ = (
     "HAS_METADATA",
     "NO_UUID",
+    "DCBEvent",
+    "DCBInfrastructureFactory",
+    "DCBReadResponse",
+    "DCBRecorder",
+    "DCBSequencedEvent",
+    "DCBSubscription",
     "InfrastructureFactoryError",
     "IntegrityError",
     "OperationalError",

@@ -56,11 +56,15 @@ def new_event(stored: StoredEvent) -> NewEvent:
     if isinstance(stored.originator_id, UUID):
         metadata[ID_TYPE] = "uuid"
     id_ = new_event_id() if id_ == NO_UUID else id_
-    packed = json_of(metadata, "metadata")
+    return json_or_binary(stored.topic, stored.state, json_of(metadata, "metadata"), id_)
+
+
+def json_or_binary(event_type: str, data: bytes, metadata: bytes, id_: bytes) -> NewEvent:
+    """An event whose data is JSON if it is valid as such. Raises `InvalidRequest`."""
     try:
-        return NewEvent(stored.topic, stored.state, packed, JSON, id_)
+        return NewEvent(event_type, data, metadata, JSON, id_)
     except InvalidRequest:  # not JSON; any other error is raised again here
-        return NewEvent(stored.topic, stored.state, packed, BINARY, id_)
+        return NewEvent(event_type, data, metadata, BINARY, id_)
 
 
 def behind(event: NewEvent, highest: int) -> NewEvent:
@@ -70,7 +74,7 @@ def behind(event: NewEvent, highest: int) -> NewEvent:
 
 def versions_of(event: Event) -> Versions:
     """An event's versions. For an event that another program appended, they are its stream version."""
-    metadata = _metadata_of(event)
+    metadata = metadata_of(event)
     version = metadata.get(VERSION, event.version)
     return Versions(version, metadata.get(HIGHEST, version))
 
@@ -86,7 +90,7 @@ def notification(event: Event, prefix: str, ids: NotificationIds) -> Notificatio
 
 
 def _stored(cls: type[_Stored], event: Event, prefix: str, **more: Any) -> _Stored:
-    metadata = _metadata_of(event)
+    metadata = metadata_of(event)
     originator_id: UUID | str = event.stream.removeprefix(prefix)
     if HAS_METADATA:
         more["uuid"] = event.uuid
@@ -102,7 +106,8 @@ def _stored(cls: type[_Stored], event: Event, prefix: str, **more: Any) -> _Stor
     )
 
 
-def _metadata_of(event: Event) -> dict[str, Any]:
+def metadata_of(event: Event) -> dict[str, Any]:
+    """An event's metadata, or nothing if it is not a JSON object."""
     try:
         return _read_json(event.metadata)
     except msgspec.DecodeError:  # not ours

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Self
+from typing import Generic, Self, TypeVar
 
 from eventsourcing.persistence import ApplicationRecorder, Notification, Subscription
 
@@ -16,6 +17,7 @@ from allsource.eventsourcing.sequences import Sequences, deliverable
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.embedded.stream_repository import feed_of
 from allsource.storage.model.errors import Unavailable
+from allsource.storage.model.events import Event
 from allsource.storage.model.history import current_history
 from allsource.storage.model.subscriptions import write_cursor
 from allsource.storage.repository import EventStreamRepository
@@ -24,17 +26,19 @@ from allsource.storage.subscriptions.subscription import Subscription as Followi
 RETRY_S = 0.2
 """The delay before the lineage of an unavailable store is requested again."""
 
+_Item = TypeVar("_Item")
 
-class NotificationFetcher:
-    """Fetches the notifications after an id in batches, with bounded prefetching.
+
+class SequenceFetcher(ABC, Generic[_Item]):
+    """Fetches the events after a notification id in batches, with bounded prefetching.
 
     One caller takes from `ready`, and any thread may `stop` it. A cancelled `fetch` loses nothing: its
     result is kept for the next one.
     """
 
     def __init__(self, sequences: Sequences, after: int | None, topics: Sequence[str]) -> None:
-        self.ready: list[Notification] = []
-        """Reversed: the next notification is the last item."""
+        self.ready: list[_Item] = []
+        """Reversed: the next item is the last."""
         self.is_stopped = False
         self._sequences = sequences
         self._after = max(0, after or 0)
@@ -42,7 +46,7 @@ class NotificationFetcher:
         self._topics = tuple(topics)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._following: Following | None = None
-        self._coming: asyncio.Task[list[Notification]] | None = None
+        self._coming: asyncio.Task[list[_Item]] | None = None
         self._ending: asyncio.Task[None] | None = None
 
     def stop(self) -> None:
@@ -68,7 +72,7 @@ class NotificationFetcher:
             if not coming.cancelled():
                 self.ready = coming.result()
 
-    async def _next(self, events: EventStreamRepository) -> list[Notification]:
+    async def _next(self, events: EventStreamRepository) -> list[_Item]:
         sequences = self._sequences
         if self._following is None:
             source = sequences.source(events)
@@ -82,7 +86,11 @@ class NotificationFetcher:
         if self._following.history_of(source) != current_history(self._ids.lineage):
             self._ids = await self._current_ids(events)
         delivered = deliverable(sequences.tag, span.first, span.next - 1, span.events, span.deleted)
-        return [notification(event, sequences.prefix, self._ids) for event in reversed(delivered)]
+        return self._converted(delivered)[::-1]
+
+    @abstractmethod
+    def _converted(self, events: Sequence[Event]) -> list[_Item]:
+        """What the subscriber receives for these events."""
 
     async def _current_ids(self, events: EventStreamRepository) -> NotificationIds:
         """Like the subscription itself, this waits for an unavailable store."""
@@ -104,6 +112,13 @@ class NotificationFetcher:
             await asyncio.gather(self._coming, return_exceptions=True)
         if self._following is not None:
             await self._following.__aexit__(None, None, None)
+
+
+class NotificationFetcher(SequenceFetcher[Notification]):
+    """Fetches an application's notifications."""
+
+    def _converted(self, events: Sequence[Event]) -> list[Notification]:
+        return [notification(event, self._sequences.prefix, self._ids) for event in events]
 
 
 class AllsourceSubscription(Subscription[ApplicationRecorder]):

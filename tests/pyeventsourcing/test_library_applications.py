@@ -19,6 +19,7 @@ from allsource.eventsourcing import (
     AllsourceProcessRecorder,
     AllsourceTrackingRecorder,
 )
+from allsource.eventsourcing.library import HAS_METADATA
 from tests.pyeventsourcing import stores
 
 pytestmark = pytest.mark.long
@@ -173,6 +174,26 @@ class TestProjectionInRocksDB(
 class TestProjectionInCluster(
     Projection, stores.InCluster, projection.AggregateEventCountersProjectionTestCase
 ): ...
+
+
+def dcb_projection_tests() -> type:
+    return getattr(projection, f"{'' if HAS_METADATA else 'Tagged'}DecisionCountersProjectionTestCase")
+
+
+class DCBProjection(Projection):
+    @property
+    def env(self) -> dict[str, str]:
+        mapper = {"MAPPER_TOPIC": "eventsourcing.dcb.msgpack:MessagePackMapper"}
+        return super().env | ({} if HAS_METADATA else mapper)
+
+
+class TestDCBProjectionInMemory(DCBProjection, stores.InMemory, dcb_projection_tests()): ...
+
+
+class TestDCBProjectionInRocksDB(DCBProjection, stores.InRocksDB, dcb_projection_tests()): ...
+
+
+class TestDCBProjectionInCluster(DCBProjection, stores.InCluster, dcb_projection_tests()): ...
 
 
 class TestFollowerInMemory(LongTimeouts, stores.InMemory, projection.EventSourcedProjectionTestCase): ...

@@ -22,6 +22,7 @@ MODULES = (
     "factory",
     "page",
     "caching",
+    "dcb",
 )
 
 
@@ -39,6 +40,10 @@ def test_the_tests_pass_with_version_10() -> None:
     )
     assert Path(found.stdout.strip()).is_relative_to(NEXT), "run scripts/test, which installs it"
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not slow"]
-    command += ["-k", "not InRocksDB", *[str(HERE / f"test_{name}.py") for name in MODULES]]
+    command += [
+        "-k",
+        "not InRocksDB and not InPostgres",
+        *[str(HERE / f"test_{name}.py") for name in MODULES],
+    ]
     run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
