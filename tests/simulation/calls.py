@@ -171,9 +171,11 @@ class Calls:
             self._clock.advance(newest_timestamp(outcome))
             call.future.set_result(call.own(outcome))
             return
-        elif judge(call, outcome, node) is RetryAction.SETTLE:
-            call.future.set_exception(outcome)
-            return
+        else:
+            self._clock.learn_from(outcome)
+            if judge(call, outcome, node) is RetryAction.SETTLE:
+                call.future.set_exception(outcome)
+                return
         call.sent_at = 0.0
         call.attempts += 1  # ignore further responses to this attempt
         self._loop.call_later(PAUSE_US / SECOND, self._send, call)

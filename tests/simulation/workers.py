@@ -28,6 +28,7 @@ from allsource.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Backoff, Context
+from allsource.storage.model.clock import HybridClock
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import SYSTEM_PREFIX
 from tests.simulation.calls import Calls
@@ -74,6 +75,7 @@ class Programs:
             compression=False,
             timeout_s=self.plan.load.timeout_us / SECOND,
         )
+        client._clock = HybridClock(loop.time)
         calls = Calls(number, self.world, self.plan, self._nodes, self._history, loop, client)
         client._dispatcher = calls  # type: ignore[assignment]
         return client
