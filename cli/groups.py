@@ -79,6 +79,9 @@ def echo_groups(states: Sequence[GroupState]) -> None:
     """Print one table row per group."""
     columns = ["group", "state", "members", "events behind"]
     rows = [[state.name, state.status, str(len(state.members)), _lag_of(state)] for state in states]
+    if any(state.ordered for state in states):
+        columns.append("ordered")
+        rows = [[*row, "yes" if state.ordered else "no"] for row, state in zip(rows, states, strict=True)]
     if any(state.failures for state in states):
         columns.append("last error")
         rows = [[*row, state.last_error or "-"] for row, state in zip(rows, states, strict=True)]
@@ -116,6 +119,8 @@ def show(target: Target, name: str, as_json: bool) -> int:
     say(f"group {state.name}: {state.status}, {about}{pluralize(state.lag, 'event')} behind")
     _echo_positions(state.partitions)
     say(f"filter: {state.filter or 'not stored yet'}")
+    if state.ordered:
+        say("ordered: one member handles all partitions, and any others stand by")
     for failure in state.failures:
         say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
         if failure.position:
@@ -150,6 +155,7 @@ def _as_json(state: GroupState) -> dict[str, Any]:
         "group": state.name,
         "paused": state.paused,
         "filter": msgspec.to_builtins(state.filter),
+        "ordered": state.ordered,
         "lag": state.lag,
         "lag_is_exact": state.lag_is_exact,
         "partitions": partitions,
@@ -223,7 +229,7 @@ def reset_filter(target: Target, name: str) -> int:
     """Let a group return to a narrower filter.
 
     Use this after you roll back a deployment that widened the filter. The group forgets its stored filter,
-    and takes the widest one among its members.
+    and takes the widest one among its members. It also forgets whether it is ordered.
     """
     _ask(target, name, lambda group: group.reset_filter())
     say(f"group {name} takes the widest filter among its members, and passes over all other events")

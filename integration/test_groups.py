@@ -9,7 +9,7 @@ import sqlite3
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -19,24 +19,23 @@ import pytest
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent
 from integration.harness import CLIENT_SECRET, DEADLINE_S, Clusters, wait_for
+from tests.client.consuming.members import until_state
 from tests.support.example_programs import EXAMPLES
+from tests.support.read_model import ReadModel, names_of, write_chains
 
 SEED = 20261218
 WRITERS = 20
 ACCOUNTS = 40
+PROJECTION = (EXAMPLES / "projection.py", "--worker")
 
 
 class Workers:
-    """Processes of `examples/projection.py`, which share one database."""
+    """Processes of a program, which share one database."""
 
-    def __init__(self, cluster: ClusterProcess, database: Path) -> None:
-        self._command = [
-            sys.executable,
-            EXAMPLES / "projection.py",
-            "--worker",
-            database,
-            *cluster.addresses,
-        ]
+    def __init__(
+        self, cluster: ClusterProcess, database: Path, program: tuple[Any, ...] = PROJECTION
+    ) -> None:
+        self._command = [sys.executable, *program, database, *cluster.addresses]
         self._running: list[asyncio.subprocess.Process] = []
 
     async def __aenter__(self) -> Workers:
@@ -50,7 +49,13 @@ class Workers:
 
     async def start(self) -> None:
         environment = {**os.environ, "ALLSOURCE_SECRET": CLIENT_SECRET}
-        self._running.append(await asyncio.create_subprocess_exec(*self._command, env=environment))
+        self._running.append(
+            await asyncio.create_subprocess_exec(*self._command, env=environment, cwd=EXAMPLES.parent)
+        )
+
+    def number_of(self, member: str) -> int:
+        """The worker that is this member, whose name has its process id."""
+        return [process.pid for process in self._running].index(int(member.split("-")[-2]))
 
     async def kill(self, number: int) -> None:
         """Kill a worker with SIGKILL. It must be alive."""
@@ -132,3 +137,43 @@ async def test_effects_are_exactly_once_while_workers_and_leaders_die(
 
         await wait_for(cluster, is_complete, "every deposit to be counted once, and seen once")
         database.close()
+
+
+async def test_foreign_keys_hold_while_the_ordered_member_and_a_node_die(
+    clusters: Clusters, tmp_path: Path
+) -> None:
+    """An effect before its cause, or a repeated event, would end the second worker."""
+    cluster, path = await clusters.start(3), tmp_path / "things.db"
+    async with (
+        Workers(cluster, path, ("-m", "tests.support.read_model")) as workers,
+        Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=DEADLINE_S) as client,
+    ):
+
+        async def write(first: int) -> None:
+            await asyncio.gather(
+                *[write_chains(client, range(at, at + 10)) for at in range(first, first + 50, 10)]
+            )
+
+        async def handled(count: int) -> None:
+            async def has_them() -> bool:
+                return len(model.names) >= count
+
+            await wait_for(cluster, has_them, f"{count} rows in the read model")
+
+        with closing(ReadModel(path)) as model:
+            await write(0)
+            await workers.start()
+            await handled(1)
+            await workers.start()
+            async with running(write(50)) as writing:
+                await handled(160)
+                cluster.kill("n2")
+                await writing
+            async with running(write(100)) as writing:
+                await handled(310)
+                [active] = (await until_state(client, lambda state: state.members)).members
+                await workers.kill(workers.number_of(active))
+                await writing
+            await write(150)
+            await handled(600)
+            assert model.names == names_of(range(200))

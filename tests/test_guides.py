@@ -141,16 +141,22 @@ async def consume(consumer: Any, client: Client, group: str) -> None:
 
 
 async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
-    billing, totals = snippets("consumer-groups")
+    billing, ordered, totals, rebuild = snippets("consumer-groups")
     client = names["client"]
     await client.append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
     await run(replaced(billing, {"await bill.run()": ""}), names)
     await consume(names["bill"], client, "billing")
+    await run(ordered, names)
+    await consume(names["project"], client, "read-model")
     names["sqlite3"] = sqlite3
     await run(replaced(totals, {"totals.db": str(tmp_path / "totals.db")}), names)
     db = names["db"]
     try:
         db.execute("create table totals as select 0 as paid")
+        await consume(names["total"], client, "totals")
+        assert db.execute("select paid from totals").fetchall() == [(42,)]
+        await run(rebuild, names)
+        assert db.execute("select paid from totals").fetchall() == [(0,)]
         await consume(names["total"], client, "totals")
         assert db.execute("select paid from totals").fetchall() == [(42,)]
     finally:

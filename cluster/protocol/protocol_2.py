@@ -30,6 +30,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     ChunkSlice,
     Failure,
+    GroupHeartbeat,
     Lag,
     ListStreams,
     OnBehalf,
@@ -105,6 +106,8 @@ class DiallerAdapter:
             request = self._append(request)
         elif isinstance(request, PageRead):
             request = self._read(request)
+        elif isinstance(request, GroupHeartbeat) and (request.ordered or request.has_prefixes):
+            raise self._too_old("coordinate a group that is ordered or has several prefixes")
         elif isinstance(request, ListStreams) and not self._is_0_2:  # with 0.2, nothing is truncated
             request = request._replace(limit=_WITH_FIRST_VERSIONS + min(request.limit, _LIMIT_MAX))
         elif isinstance(request, ReadLag) and not LAYOUTS[ReadLag].uses_optional(

@@ -66,7 +66,8 @@ class GroupHeartbeat(NamedTuple):
 
     The member `holds` these partitions, and lags by `behind` positions in them. With `leaves` it is
     shutting down and takes no more partitions. Without a `member`, the request only asks which member holds
-    which partition.
+    which partition. `ordered` and `has_prefixes` (several of them) describe the member: a group that has
+    stored either gives no partitions to a member without it.
 
     The group's coordinator responds: the leader of the partition of the group's stream.
     """
@@ -76,6 +77,8 @@ class GroupHeartbeat(NamedTuple):
     holds: tuple[Natural, ...] = ()
     behind: Natural = 0
     leaves: bool = False
+    ordered: bool = False
+    has_prefixes: bool = False
 
     @property
     def local(self) -> bool:

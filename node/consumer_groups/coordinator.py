@@ -16,6 +16,7 @@ holds, which gives all members time to report. So a failover moves no partition.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -101,11 +102,13 @@ class GroupCoordinator:
         behind: int = 0,
         leaves: bool = False,
         is_paused: bool = False,
+        is_ordered: bool = False,
     ) -> MemberAssignment:
         """Handle a member's heartbeat, and return its assignment.
 
         `behind` is the member's lag in positions. With `leaves`, it takes no new partitions, and is removed
         once it holds none. With `is_paused`, the group is paused, and no member gets any partition.
+        With `is_ordered`, one member gets all of them.
         """
         self._grant_time_after_silence(now)
         self._forget_silent(now)
@@ -124,6 +127,8 @@ class GroupCoordinator:
             if partition not in holds and partition not in member.assigned:
                 del self._holders[partition]
         staying = [] if is_paused else [name for name, peer in self._members.items() if not peer.leaves]
+        if is_ordered and staying:
+            staying = [self._active_among(staying, name)]
         assigned = assign_partitions(staying, self._holders, self._partitions)
         is_settled = now >= self._settled_at
         share = [
@@ -135,6 +140,13 @@ class GroupCoordinator:
         self._holders |= dict.fromkeys(share, name)
         member.assigned = frozenset(share)
         return MemberAssignment(tuple(share), self._all_holders())
+
+    def _active_among(self, members: list[str], asking: str) -> str:
+        """The active member of an ordered group: the one that holds the most, or else the first to ask."""
+        if not self._holders and asking in members:
+            return asking
+        held = Counter(self._holders.values())
+        return max(sorted(members), key=held.__getitem__)
 
     def has_room_for(self, name: str) -> bool:
         """Whether this member is known, or the group can take another."""

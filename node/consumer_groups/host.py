@@ -4,7 +4,9 @@ A heartbeat is served like a linearizable read, just after this node is confirme
 partition with the group's stream. So no two nodes coordinate a group at once. A new term resets the group's
 state, because another node may have coordinated it in between.
 
-The type of the newest event in a group's stream says whether the group is paused.
+The type of the newest event in a group's stream says whether the group is paused. A member of release 0.3
+or earlier does not read the group's definition, so it gets no partitions of a group that is ordered or has
+several prefixes.
 
 A node coordinates at most `GROUPS_MAX` groups. At that limit, the user with the most groups loses one to a
 user with fewer, so no user can lock others out by inventing names. A group that was evicted or silent
@@ -17,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
-from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream
+from allsource.cluster.protocol.requests import GroupHeartbeat, MemberShare, ReadStream, of_types
 from allsource.node.consumer_groups.coordinator import (
     GROUPS_MAX,
     MEMBERS_MAX,
@@ -26,7 +28,8 @@ from allsource.node.consumer_groups.coordinator import (
     GroupMetrics,
 )
 from allsource.storage.model.errors import NotFound, Overloaded
-from allsource.storage.model.groups import PAUSED, stream_of_group
+from allsource.storage.model.group_filter import Definition, definition_in
+from allsource.storage.model.groups import CREATED, DELETED, PAUSED, stream_of_group
 from allsource.storage.reading.reader import LogReader
 
 
@@ -36,6 +39,9 @@ class _HostedGroup(NamedTuple):
     term: int
     group: GroupCoordinator
     user: str
+    version: int = 0
+    """The version of the group's stream at which `definition` was read."""
+    definition: Definition = Definition()
 
 
 class GroupHost:
@@ -76,8 +82,17 @@ class GroupHost:
             group = hosted.group
         if not group.has_room_for(beat.member):
             raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, which is the limit")
+        stored = self._definition(beat.group, version, partition, bound)
+        has_prefixes = stored.filter is not None and bool(stored.filter.prefixes)
+        is_admitted = beat.ordered >= stored.ordered and beat.has_prefixes >= has_prefixes
         share = group.beat(
-            beat.member, beat.holds, now, behind=beat.behind, leaves=beat.leaves, is_paused=is_paused
+            beat.member,
+            beat.holds,
+            now,
+            behind=beat.behind,
+            leaves=beat.leaves or not is_admitted,
+            is_paused=is_paused,
+            is_ordered=beat.ordered or stored.ordered,
         )
         return MemberShare(beat.group, is_paused, version, share.partitions, share.holders)
 
@@ -96,6 +111,16 @@ class GroupHost:
         except NotFound:
             return 0, ""
         return page.current_version, page.events()[0].type
+
+    def _definition(self, name: str, version: int, partition: int, bound: int) -> Definition:
+        """The definition of a hosted group whose stream has this version."""
+        hosted = self._groups[name]
+        if version and hosted.version != version:
+            kinds = (CREATED, DELETED)
+            read = ReadStream(stream_of_group(name), limit=2, forward=False, types=kinds)  # with a pause
+            events = of_types(self._pages.read_stream(read, partition, bound).events(), kinds, ())
+            hosted = self._groups[name] = hosted._replace(version=version, definition=definition_in(events))
+        return hosted.definition
 
     def _begin(self, name: str, term: int, group: GroupCoordinator, user: str) -> GroupCoordinator:
         """Start coordinating a group, replacing any state from an earlier term."""
@@ -119,7 +144,7 @@ class GroupHost:
         """Forget the groups whose members have all timed out. A group whose members have all left is small,
         and lets the next member start at once, so it is kept until the table is half full."""
         is_crowded = len(self._groups) > GROUPS_MAX // 2
-        for name, (_, group, _) in list(self._groups.items()):
+        for name, (_, group, *_) in list(self._groups.items()):
             if group.is_silent(now) and (group.has_members or is_crowded):
                 self._forget(name)
         self._prune_at = now + SESSION_US

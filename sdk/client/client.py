@@ -837,6 +837,7 @@ class Client:
         notices: bool = False,
         total_concurrency: int | None = None,
         prefetch_bytes: int = PREFETCH_BYTES,
+        ordered: bool = False,
     ) -> Callable[[_H], Consumer[_H]]:
         """Make a function the handler of a consumer group. The group's members share the events, and each
         stream is handled in order::
@@ -856,6 +857,8 @@ class Client:
           the event and the later events of its stream.
         - `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your database.
         - `prefetch_bytes`: the memory for events that this member has fetched and not handled.
+        - `ordered`: one member handles all partitions, every cause before its effects, and the others stand
+          by. A batch then has events of several partitions.
 
         Without a `table`, an event may be handled again after a member dies or loses its partition.
         """
@@ -871,6 +874,7 @@ class Client:
             on_deleted,
             total_concurrency,
             prefetch_bytes,
+            ordered,
         ).check()
         access = self._access._replace(feed=self._feed.among(options.selection.prefix))
         return lambda handler: Consumer(access, options, handler)
@@ -909,9 +913,11 @@ class Client:
         *,
         behind: int = 0,
         leaves: bool = False,
+        ordered: bool = False,
+        has_prefixes: bool = False,
     ) -> MemberShare:
         request = arguments.beat_of(group, member, holds, behind=behind, leaves=leaves)
-        return await self._fetch(request, MemberShare)
+        return await self._fetch(request._replace(ordered=ordered, has_prefixes=has_prefixes), MemberShare)
 
     async def _fetch(
         self, request: ReadRequest | DescribeCluster, kind: type[_T], timeout_s: float | None = None

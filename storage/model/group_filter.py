@@ -5,6 +5,9 @@ member whose filter covers the stored one may hold partitions. A wider filter re
 once. Any other replaces it only while no member is at work, and never if the group was widened from it: the
 restart of an old worker must not undo a deployment.
 
+A group also stores whether it is ordered. It becomes ordered only while no member is at work, and stays so
+until its filter is reset.
+
 The definition is the data of the newest `CREATED` event in the group's stream.
 """
 
@@ -65,6 +68,11 @@ class Definition(msgspec.Struct, frozen=True):
     filter: GroupFilter | None = None
     """None after `reset_filter`, and in a group that only members of 0.3 or earlier have joined."""
     widened_from: tuple[GroupFilter, ...] = ()
+    ordered: bool = False
+
+    def admits(self, wanted: GroupFilter, *, is_ordered: bool) -> bool:
+        """Whether a member with this filter and order may handle events."""
+        return self.filter is None or (wanted.covers(self.filter) and is_ordered == self.ordered)
 
 
 def definition_in(events: Iterable[Event]) -> Definition:
@@ -80,7 +88,7 @@ def definition_in(events: Iterable[Event]) -> Definition:
 class FilterDecision(NamedTuple):
     """What a member does about the stored definition."""
 
-    action: Literal["work", "wait", "conflict", "superseded"]
+    action: Literal["work", "wait", "conflict", "order_conflict", "superseded"]
     """`superseded`: it waits, and no member with the stored filter is left."""
     definition: Definition | None = None
     """What it must store before it works."""
@@ -91,9 +99,29 @@ Activity = Literal["busy", "vacant", "unknown"]
 
 
 def decide_filter(
-    stored: Definition, member: str, wanted: GroupFilter, others: Activity, *, is_waiting: bool
+    stored: Definition,
+    member: str,
+    wanted: GroupFilter,
+    others: Activity,
+    *,
+    is_waiting: bool,
+    is_ordered: bool,
 ) -> FilterDecision:
     """`is_waiting`: the member has met a wider filter, whose members may still be at work."""
+    changes_order = stored.filter is not None and stored.ordered != is_ordered
+    if changes_order and (stored.ordered or others == "busy"):
+        return FilterDecision("order_conflict")
+    if changes_order and others != "vacant":
+        return FilterDecision("wait")
+    action, new = _decide_by_filter(stored, member, wanted, others, is_waiting)
+    if changes_order and action == "work":
+        new = new or Definition(member, wanted, stored.widened_from)
+    return FilterDecision(action, new and msgspec.structs.replace(new, ordered=is_ordered))
+
+
+def _decide_by_filter(
+    stored: Definition, member: str, wanted: GroupFilter, others: Activity, is_waiting: bool
+) -> FilterDecision:
     current = stored.filter
     if current is None:
         must_wait = is_waiting and others != "vacant"

@@ -143,6 +143,12 @@ def is_in_scope(stream: str, scope: int) -> bool:
     return scope_of(stream[: scope >> 32]) == scope
 
 
+def cut_mark(name: str, partition: int, history: int) -> str:
+    """The name of the mark in partition 0 that stores an ordered group's position in a partition. A restore
+    starts another history, in which that position may not exist."""
+    return f"{_MARKS}{name}/cut/{partition}/{history}"
+
+
 def skip_mark(name: str) -> str:
     """The name of the mark that stores a skip until a member has applied it to its table and to its
     parked events."""
@@ -157,7 +163,7 @@ def parking_mark(name: str) -> str:
 
 def claim_mark(name: str) -> str:
     """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
-    value, so only one claim gets a generation."""
+    value, so only one claim gets a generation. In partition 0, an ordered member then counts its cuts."""
     return f"{_MARKS}{name}/claim"
 
 

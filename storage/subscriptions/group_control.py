@@ -136,12 +136,14 @@ class _GroupFields(NamedTuple):
 
 
 class GroupState(_GroupFields):
-    """The current state of a consumer group. As a tuple, it has neither `failures` nor `filter`."""
+    """The current state of a consumer group. As a tuple, it has only its first three fields."""
 
     failures: tuple[GroupFailure, ...] = ()
     """The failures that the group has not got past, at most one for each partition, newest first."""
     filter: GroupFilter | None = None
     """The stored filter; None if no member has stored one."""
+    ordered: bool = False
+    """Whether one member handles all partitions in one order."""
 
     @property
     def last_error(self) -> str:
@@ -199,12 +201,12 @@ class GroupControl:
     async def state(self) -> GroupState:
         """Return the member and the position of each partition, and the group's failures."""
         share = await self._beat(self.name)
-        holders, stored = dict(share.holders), (await read_definition(self._store, self.name)).filter
+        holders, stored = dict(share.holders), await read_definition(self._store, self.name)
 
         async def state_of(partition: int) -> GroupPartition:
             position = (await self._store.read_mark(partition, mark_of_group(self.name))).position
             try:
-                counted = await self._count_lag(partition, position, stored or EVERYTHING)
+                counted = await self._count_lag(partition, position, stored.filter or EVERYTHING)
                 newest = counted.last_position
             except AccessDenied:  # a user who may not read the events
                 counted, newest = None, await self._ends.newest(EventSource("partition", partition))
@@ -215,7 +217,7 @@ class GroupControl:
         states = await asyncio.gather(*[state_of(partition) for partition in self._partitions])
         failures = await current_failures(self._store, self.name, len(self._partitions))
         state = GroupState(self.name, share.paused, tuple(states))
-        state.failures, state.filter = failures, stored
+        state.failures, state.filter, state.ordered = failures, stored.filter, stored.ordered
         return state
 
     async def pause(self) -> None:
@@ -227,8 +229,8 @@ class GroupControl:
         await self._record(RESUMED)
 
     async def reset_filter(self) -> None:
-        """Forget the stored filter and those that it was widened from. The widest filter among the members
-        takes its place."""
+        """Forget the stored filter, those that it was widened from, and whether the group is ordered. The
+        widest filter among the members takes its place."""
         while True:
             share = await self._beat(self.name)
             events = defining(Definition(), paused=share.paused)
@@ -307,7 +309,7 @@ class GroupControl:
         """Replay the parked events of one stream or of all, and return their number. Events that fail again
         stay parked. A partition without a member is replayed by its next member."""
         wanted = [event for event in await self.parked() if stream in ("", event.stream)]
+        asked = NewEvent.json(REPLAY_ASKED, {"stream": stream})  # an ordered member knows it by its id
         for partition in sorted({event.partition for event in wanted}):
-            asked = NewEvent.json(REPLAY_ASKED, {"stream": stream})
             await self._retry(lambda: self._store.append(self._links(partition), asked))  # noqa: B023
         return len(wanted)

@@ -302,6 +302,7 @@ def _summary(state: GroupState, parked: list[int]) -> shapes.GroupSummary:
         "status": state.status,
         "members": list(state.members),
         "filter": msgspec.to_builtins(state.filter),
+        "ordered": state.ordered,
         "lag": state.lag,
         "lag_is_exact": state.lag_is_exact,
         "parked": sum(parked),

@@ -36,6 +36,7 @@ class GroupSummary(TypedDict):
     status: Literal["running", "failing", "stopped", "paused"]
     members: list[str]
     filter: StoredFilter | None
+    ordered: Annotated[bool, Meta(description="Whether one member handles all partitions in one order.")]
     lag: _Lag
     lag_is_exact: Annotated[bool, Meta(description="False if the lag is an estimate.")]
     parked: _Count

@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.isolation import Isolation
-from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
+from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
 from allsource.client.consuming.parking import CRASHED, ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.table_parking import TableParking
@@ -127,6 +127,11 @@ class Attempts:
                 free.append(event)
         return not free or await self._handle_free(free)
 
+    async def handle_together(self, events: list[Event], parts: Sequence[Context]) -> bool:
+        """Handle a batch of several partitions, whose last event is of this one. Returns False if the
+        attempts are used up. Raises as `handle` does."""
+        return await self._attempt(events, parts=parts) is None
+
     async def next_parked(self, stream: str) -> Event | None:
         """`Parking.next_event_of`. Deleted events that must not be dropped are a `failure`."""
         try:
@@ -195,7 +200,12 @@ class Attempts:
         return True
 
     async def _attempt(
-        self, events: list[Event], *, crashes: int | None = None, is_replay: bool = False
+        self,
+        events: list[Event],
+        *,
+        crashes: int | None = None,
+        is_replay: bool = False,
+        parts: Sequence[Context] = (),
     ) -> BaseException | None:
         """Call the handler up to the allowed number of times. Returns its last error, or None on success.
         With `crashes`, the number counted so far, each call runs alone, as does the replay of an event
@@ -208,6 +218,9 @@ class Attempts:
         attempt = 1
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
+            if parts:
+                context = BatchContext(*context)
+                context.parts = [part._replace(attempt=attempt) for part in parts]
             async with self._places, self._member_slots:
                 call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:

@@ -18,7 +18,9 @@ from typing import Any, Generic, TypeVar
 
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Context, Handle, Options
+from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
+from allsource.client.consuming.rebuild import rebuild
 from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.errors import ClientClosed, HandlerFailed
@@ -36,10 +38,13 @@ from allsource.storage.model.group_filter import Activity, Definition, decide_fi
 from allsource.storage.model.groups import stream_of_group
 from allsource.storage.subscriptions.group_records import defining, read_definition
 from allsource.storage.subscriptions.outputs import batch_handler
+from allsource.storage.subscriptions.subscription import OnDeleted
 
 BEAT_S = 1.0
 VACANT_BEATS = 4
 """A group without holders for this many heartbeats has no members. A new coordinator assigns sooner."""
+RELEASE_BEATS = 3
+"""For this many heartbeats, a rebuild waits until the members have released their partitions."""
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
@@ -66,7 +71,7 @@ class FilterCheck:
         fence: Callable[[], Awaitable[object]],
     ) -> None:
         self._store, self._member, self._stop = store, member, stop
-        self._group, self._own = options.group, options.filter
+        self._group, self._own, self._is_ordered = options.group, options.filter, options.ordered
         self._vacant_s, self._fence = vacant_s, fence
         self._vacant_at: float | None = None
         self._stored = Definition()
@@ -91,7 +96,18 @@ class FilterCheck:
             self._stored, self._version = await persist(read, self._stop), share.version
         others, stored = self._activity(share), self._stored
         is_waiting = self._action not in ("", "work")
-        action, new = decide_filter(stored, self._member, self._own, others, is_waiting=is_waiting)
+        action, new = decide_filter(
+            stored, self._member, self._own, others, is_waiting=is_waiting, is_ordered=self._is_ordered
+        )
+        if action == "order_conflict":
+            raise InvalidRequest(
+                f"group {self._group!r} is ordered, and this member is not. Pass ordered=True, or stop the"
+                f" ordered members and run `allsource groups reset-filter {self._group}`"
+                if stored.ordered
+                else f"group {self._group!r} has members that are not ordered. Stop them first, or use"
+                " another group",
+                reason=action,
+            )
         if action == "conflict":
             raise InvalidRequest(
                 f"group {self._group!r} has members with the filter ({stored.filter}), and neither that nor"
@@ -128,7 +144,9 @@ class FilterCheck:
         self._stored = new
         if old is not None:
             change = f"group {self._group}: the filter changes from ({old}) to ({self._own})"
-            if self._own.covers(old):
+            if self._own == old:
+                _log.info("group %s is ordered from now on", self._group)
+            elif self._own.covers(old):
                 _log.info("%s", change)
             else:
                 _log.warning("%s; events that only the old one selects are no longer handled", change)
@@ -137,7 +155,9 @@ class FilterCheck:
 
     async def _report(self) -> None:
         group, own, stored = self._group, self._own, self._stored.filter
-        if self._action == "wait":
+        if self._action == "wait" and self._is_ordered and not self._stored.ordered:
+            _log.warning("group %s: this ordered member waits until the group has no other members", group)
+        elif self._action == "wait":
             _log.warning(
                 "group %s: this member takes no partitions while the group has the filter (%s), which its"
                 " own (%s) does not cover",
@@ -179,12 +199,14 @@ class Consumer(Generic[_H]):
         self._access = access
         self._options = options
         self._worker_tasks: dict[int, asyncio.Task[None]] = {}
-        self._held: dict[int, PartitionWorker] = {}
+        self._held: dict[int, PartitionWorker | OrderedWorker] = {}
+        """By partition. An ordered member has one worker for all, under the number 0."""
         self._stop = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._fenced_by: dict[int, int] = {}
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
+        self._partition_count = 0
 
     def __call__(self, *arguments: Any) -> Any:
         return self.handler(*arguments)
@@ -192,7 +214,22 @@ class Consumer(Generic[_H]):
     @property
     def partitions(self) -> tuple[int, ...]:
         """The partitions that this member holds now."""
+        if self._options.ordered and self._worker_tasks:
+            return tuple(range(self._partition_count))
         return tuple(sorted(self._worker_tasks))
+
+    async def rebuild(self, clear: Callable[[Any], Any], *, on_deleted: OnDeleted = "raise") -> None:
+        """Empty a projection with a table, so that the group handles all events again from the beginning.
+
+        `clear(connection)` deletes the application's rows, and must not commit. It is a plain function for
+        a `SqliteTable`, and an `async def` for a `PostgresTable`. The same transaction resets the group's
+        positions and fences its members. Then the parked events are forgotten, and the group resumes. The
+        call does not wait for the replay, which the running members do, or else the next `run`.
+
+        If it is interrupted, the group may stay paused: call it again. If events of the group's streams
+        were deleted, it raises `EventsDeleted` and changes nothing, unless `on_deleted` is `"skip"`.
+        """
+        await rebuild(self._access, self._options, clear, on_deleted, RELEASE_BEATS * BEAT_S)
 
     def stop(self) -> None:
         """Finish the events in progress and let `run` return, even if it has not started yet. If the
@@ -225,6 +262,7 @@ class Consumer(Generic[_H]):
 
     async def _work(self) -> None:
         options = self._options
+        self._partition_count = self._access.feed.partition_count
         self._slots = asyncio.Semaphore(options.total_concurrency or NUMBER_MAX)
         check = FilterCheck(
             self._access.store,
@@ -261,7 +299,7 @@ class Consumer(Generic[_H]):
             except ClientClosed:
                 raise
             except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
-                share = share._replace(partitions=tuple(self._worker_tasks))
+                share = share._replace(partitions=self.partitions)
                 check.lost_contact()
 
     async def _beat(self, check: FilterCheck) -> MemberShare:
@@ -269,17 +307,23 @@ class Consumer(Generic[_H]):
         return await self._access.beat(
             self._options.group,
             self.member,
-            sorted(self._worker_tasks),
+            self.partitions,
             behind=behind,
             leaves=self._stop.is_set() or not check.may_work,
+            ordered=self._options.ordered,
+            has_prefixes=bool(self._options.filter.prefixes),
         )
 
     def _worker(self, partition: int) -> PartitionWorker:
         fenced_by = self._fenced_by.get(partition, 0)
         return PartitionWorker(self._access, self._options, self._handle, partition, self._slots, fenced_by)
 
+    def _ordered_worker(self, share: MemberShare) -> OrderedWorker:
+        fenced_by = self._fenced_by.get(0, 0)
+        return OrderedWorker(self._access, self._options, self._handle, share.version, fenced_by)
+
     async def _fence(self) -> None:
-        partitions = range(self._access.feed.partition_count)
+        partitions = range(self._partition_count)
         await asyncio.gather(*[self._worker(partition).fence() for partition in partitions])
 
     async def _leave(self) -> None:
@@ -289,14 +333,17 @@ class Consumer(Generic[_H]):
 
     def _take_up(self, share: MemberShare) -> None:
         """Claim newly assigned partitions, and release those that are no longer assigned."""
-        for partition in share.partitions:
+        assigned = share.partitions
+        if self._options.ordered:
+            assigned = (0,) if len(assigned) == self._partition_count else ()
+        for partition in assigned:
             if partition not in self._worker_tasks:
-                worker = self._worker(partition)
+                worker = self._ordered_worker(share) if self._options.ordered else self._worker(partition)
                 task = asyncio.create_task(worker.run())
                 task.add_done_callback(lambda _: self._wakeup.set())
                 self._worker_tasks[partition], self._held[partition] = task, worker
         for partition, worker in self._held.items():
-            if partition not in share.partitions:
+            if partition not in assigned:
                 worker.give_up()
 
     def _reap_workers(self) -> None:

@@ -27,6 +27,7 @@ from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS, GroupCon
 from allsource.storage.subscriptions.group_control import GroupPartition as GroupPartition
 from allsource.storage.subscriptions.group_control import GroupState as GroupState
 from allsource.storage.subscriptions.group_records import ParkedEvent as ParkedEvent
+from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
 
 
@@ -46,13 +47,25 @@ class ConsumerGroup(GroupControl):
         if has_table and start != "end":
             raise InvalidRequest(
                 f"group {self.name!r} keeps its position in a table, and a reset would apply events to its "
-                "database twice. To rebuild, stop its consumers and delete their effects and the group's "
-                "rows in allsource_marks in one transaction. To move on, skip events or reset to the end"
+                "database twice. To rebuild, call the consumer's `rebuild`, which also resets the group's "
+                "rows in allsource_marks. To move on, skip events or reset to the end"
             )
+        is_paused_here = await self._pause_if_ordered()
         await asyncio.gather(
             *[self._reset(partition, start, only_forward=has_table) for partition in chosen]
         )
-        await self._notify_members()
+        await (self.resume() if is_paused_here else self._notify_members())
+
+    async def _pause_if_ordered(self) -> bool:
+        """Keep an ordered member from starting while only some partitions have moved. Returns whether this
+        call has paused the group."""
+        if (
+            not (await read_definition(self._store, self.name)).ordered
+            or (await self._beat(self.name)).paused
+        ):
+            return False
+        await self.pause()
+        return True
 
     async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
         first = await first_of(self._access.feed, EventSource("partition", partition), start)
@@ -69,11 +82,16 @@ class ConsumerGroup(GroupControl):
     async def delete(self) -> None:
         """Delete the group's positions and parked events. Present and future members start as in a new
         group, except that positions in a table stay until you delete them there."""
-        await asyncio.gather(*[self._forget(partition) for partition in self._partitions])
+        await self._pause_if_ordered()
+        await self._forget()
         await self._record(DELETED)
 
-    async def _forget(self, partition: int) -> None:
-        name, links, generation = mark_of_group(self.name), self._links(partition), 0
+    async def _forget(self, *, above: int = 0, has_table: bool = False) -> None:
+        """Forget the positions and the parked events, with generations higher than `above`."""
+        await asyncio.gather(*[self._forget_in(each, above, has_table) for each in self._partitions])
+
+    async def _forget_in(self, partition: int, generation: int, has_table: bool) -> None:
+        name, links = mark_of_group(self.name), self._links(partition)
         while True:
             state = await self._store.read_mark(partition, name)
             generation = max(generation, state.generation) + ABOVE_CLAIMS
@@ -83,7 +101,7 @@ class ConsumerGroup(GroupControl):
                 Mark(parking_mark(self.name), 0, generation),
                 Mark(attempts_mark(self.name), 0, generation),
                 Mark(skip_mark(self.name), 0, generation),
-                Mark(table_mark(self.name), 0, generation),
+                Mark(table_mark(self.name), int(has_table), generation),
             ]
             forgotten = NewEvent.json(DELETED, {})
             try:

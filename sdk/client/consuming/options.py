@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.client.consuming.prefetch import PREFETCH_BYTES
-from allsource.storage.model.arguments import describe_value, seconds, whole_number
+from allsource.storage.model.arguments import describe_value, flag, seconds, whole_number
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -54,6 +54,13 @@ class ReplayContext(Context):
     __slots__ = ()
 
 
+class BatchContext(Context):
+    """The context of a batch with events of several partitions. Its fields are those of the last event."""
+
+    parts: Sequence[Context]
+    """The context of each partition's last event."""
+
+
 class Table(Protocol):
     """The interface that a consumer needs from a table."""
 
@@ -94,6 +101,7 @@ class Options(NamedTuple):
     on_deleted: OnDeleted = "skip"
     total_concurrency: int | None = None
     prefetch_bytes: int = PREFETCH_BYTES
+    ordered: bool = False
 
     @property
     def filter(self) -> GroupFilter:
@@ -119,6 +127,10 @@ class Options(NamedTuple):
         whole_number("retry.attempts", self.retry.attempts)
         seconds("retry.first_s", self.retry.first_s, 3600)
         seconds("retry.most_s", self.retry.most_s, 86_400)
+        if flag("ordered", self.ordered) and self.concurrency > 1:
+            raise InvalidRequest(
+                "an ordered group handles one event or batch at a time: leave concurrency at 1"
+            )
         if self.concurrency > 1 and (self.batch or self.table is not None):
             raise InvalidRequest(
                 "with a batch or a table a partition's events are handled one at a time: leave "

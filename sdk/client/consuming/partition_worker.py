@@ -20,8 +20,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
@@ -32,7 +32,7 @@ from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
-from allsource.client.consuming.retry import RetryAbandoned, pause, persist
+from allsource.client.consuming.retry import RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
@@ -51,7 +51,7 @@ from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
-from allsource.storage.model.subscriptions import EventSource, Span, write_cursor
+from allsource.storage.model.subscriptions import EventSource, write_cursor
 from allsource.storage.subscriptions.group_records import read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
@@ -115,13 +115,13 @@ class PartitionWorker:
         self._dequeued = asyncio.Event()
         self._store, self._feed = access.store, access.feed
         self._options = options
-        self._source = EventSource("partition", partition)
+        self.source = EventSource("partition", partition)
         self._links = parked_stream(options.group, partition, access.feed.partition_count)
         self._given_up = asyncio.Event()
         self._is_doubtful = False
-        self._progress = HandledPositions(0)
-        self._newest = 0
-        self._lineage: Lineage = ()
+        self.progress = HandledPositions(0)
+        self.newest = 0
+        self.lineage: Lineage = ()
         """The partition's lineage, read before the claim."""
         self._attempt: Mark | None = None
         """The last attempt that was recorded."""
@@ -135,7 +135,7 @@ class PartitionWorker:
     @property
     def behind(self) -> int:
         """The lag, in positions."""
-        return max(0, self._newest - self._progress.position)
+        return max(0, self.newest - self.progress.position)
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
@@ -153,7 +153,7 @@ class PartitionWorker:
         except Unavailable:  # the client is closed
             raise
         except (HandlerFailed, Rejected) as failure:
-            await record_failure(self._store, self._options.group, self._source.partition, failure)
+            await record_failure(self._store, self._options.group, self.source.partition, failure)
             raise
         finally:
             self._isolation.unchecked.discard(self)
@@ -180,26 +180,26 @@ class PartitionWorker:
         self._claim = await self._claimed()
         # After the claim, because a member that widens the filter fences only the claims before it.
         stored = await persist(lambda: read_definition(self._store, options.group), self._given_up)
-        if stored.filter is not None and not options.filter.covers(stored.filter):
-            raise PartitionLost(f"the filter has changed since {self._source} was assigned")
-        self._parking = Parking(
+        if not stored.admits(options.filter, is_ordered=options.ordered):
+            raise PartitionLost(f"the filter has changed since {self.source} was assigned")
+        self.parking = Parking(
             self._store,
             self._links,
             self._claim.parking,
             self._given_up,
-            partition=self._source.partition,
+            partition=self.source.partition,
             prefix=options.selection.prefix,
             on_deleted=options.on_deleted,
         )
-        links_read = await persist(self._parking.load, self._given_up)
+        links_read = await persist(self.parking.load, self._given_up)
         table_parking = await self._table_parking()
         if self._claim.skipped:
-            await self._parking.drop_deleted(self._claim.skipped)
-        self._attempts = Attempts(
+            await self.parking.drop_deleted(self._claim.skipped)
+        self.attempts = Attempts(
             self._options,
             self._handle,
             self._claim,
-            self._parking,
+            self.parking,
             table_parking,
             self._isolation,
             self._record_attempt,
@@ -207,7 +207,7 @@ class PartitionWorker:
             self._member_slots,
         )
         self._update_unchecked()
-        self._progress = HandledPositions(self._claim.position)
+        self.progress = HandledPositions(self._claim.position)
         # After a crash or a skip, a table can be ahead of the mark.
         self._marked = self._claim.position if self._table is None else 0
         try:
@@ -221,13 +221,13 @@ class PartitionWorker:
                 except RetryAbandoned:
                     pass
                 except EventsDeleted as error:
-                    self._attempts.stop_at(error)
+                    self.attempts.stop_at(error)
                 while self._tasks:
                     await asyncio.wait(self._tasks)
                 for task in beside:
                     task.cancel()
-            if self._attempts.failure is not None:
-                raise self._attempts.failure
+            if self.attempts.failure is not None:
+                raise self.attempts.failure
         finally:  # also after a failure or cancellation
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
@@ -236,25 +236,25 @@ class PartitionWorker:
     async def _table_parking(self) -> TableParking | None:
         if self._table is None or not isinstance(self._options.table, ParkingTable):
             return None
-        history = current_history(self._lineage)
-        table = TableParking(self._table, self._options.group, self._claim, self._parking, history)
+        history = current_history(self.lineage)
+        table = TableParking(self._table, self._options.group, self._claim, self.parking, history)
         await table.reconcile()
         return table
 
     def _update_unchecked(self) -> None:
         """Let events with a counted crash run, unless this partition has suspects without one."""
-        if self._claim.crashes or not self._attempts.is_careful:
+        if self._claim.crashes or not self.attempts.is_careful:
             self._isolation.unchecked.discard(self)
 
     async def _claimed(self) -> Claim:
-        options, partition = self._options, self._source.partition
-        self._lineage = await persist(lambda: self._feed.lineage(self._source), self._given_up)
+        options, partition = self._options, self.source.partition
+        self.lineage = await persist(lambda: self._feed.lineage(self.source), self._given_up)
         table = options.table
         if table is not None:
-            table = self._table = RetryingTable(table, options.retry, self._given_up, self._lineage)
+            table = self._table = RetryingTable(table, options.retry, self._given_up, self.lineage)
 
         async def begin() -> int:
-            return await first_of(self._feed, self._source, options.start) - 1
+            return await first_of(self._feed, self.source, options.start) - 1
 
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
         try:
@@ -266,14 +266,14 @@ class PartitionWorker:
                 f"another member claimed partition {partition} first", **refused.details
             ) from refused
         if table is not None:
-            newest = await persist(lambda: self._feed.newest(self._source), self._given_up)
+            newest = await persist(lambda: self._feed.newest(self.source), self._given_up)
             if claimed.position > newest:
                 raise ahead_of_store(options.group, partition, claimed.position, newest)
         return claimed
 
     async def _check_new(self) -> None:
         """Raise `HandlerFailed` if a restore may have lost the position, and `start` could be after it."""
-        group, partition = self._options.group, self._source.partition
+        group, partition = self._options.group, self.source.partition
         if self._options.start == "beginning":
             return
         stream = stream_of_group(group)
@@ -292,18 +292,19 @@ class PartitionWorker:
     # -- events
 
     async def _follow(self, work: asyncio.TaskGroup) -> None:
-        selection, source = self._options.selection, self._source
+        selection, source = self._options.selection, self.source
         events = Subscription(
             BoundedFeed(self._feed, self._stage_bytes),
             selection._replace(partition=source.partition),
-            after=write_cursor({source: self._progress.position + 1}, {source: self._lineage}),
+            after=write_cursor({source: self.progress.position + 1}, {source: self.lineage}),
             on_deleted=self._options.on_deleted,
         )
         events.held_bytes_max = self._stage_bytes
         async with events:
-            while (span := await self._next(events)) is not None:
-                self._check_history(events.history_of(source))
-                self._newest = span.newest
+            while fetched := await unless_given_up(events.next_span(), self._given_up):
+                span = fetched[1]
+                self.check_history(events.history_of(source))
+                self.newest = span.newest
                 if span.deleted:
                     _log.warning(
                         "group %s: passing over %s at positions %d to %d of %s",
@@ -312,44 +313,35 @@ class PartitionWorker:
                         *(span.first, span.next - 1, source),
                     )
                 wanted = [event for event in span.events if not is_bookkeeping(event.stream, event.type)]
-                take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
-                if not await take(wanted, work):
+                is_concurrent = self._options.concurrency > 1
+                if not await (
+                    self._side_by_side(wanted, work) if is_concurrent else self.handle_in_turn(wanted)
+                ):
                     return
-                self._progress.reach(span.next - 1)
+                self.progress.reach(span.next - 1)
                 if span.next > span.newest:
-                    self._attempts.end_care()
+                    self.attempts.end_care()
                 self._update_unchecked()
 
-    def _check_history(self, history: int) -> None:
+    def check_history(self, history: int) -> None:
         """Raise `PartitionLost` unless the partition was claimed in this history."""
-        if history != current_history(self._lineage):
-            raise PartitionLost(f"{self._source} was recovered by force since it was claimed")
+        if history != current_history(self.lineage):
+            raise PartitionLost(f"{self.source} was recovered by force since it was claimed")
 
-    async def _next(self, events: Subscription) -> Span | None:
-        """The next span, or None once the partition is being released."""
-        coming = asyncio.ensure_future(events.next_span())
-        enough = asyncio.ensure_future(self._given_up.wait())
-        try:
-            await asyncio.wait((coming, enough), return_when=asyncio.FIRST_COMPLETED)
-            return None if self._given_up.is_set() else coming.result()[1]
-        finally:
-            coming.cancel()
-            enough.cancel()
-
-    async def _one_after_another(self, events: list[Event], work: asyncio.TaskGroup) -> bool:
+    async def handle_in_turn(self, events: list[Event]) -> bool:
         """Handle events one at a time. Returns False if the rest is left to the next member."""
         at = 0
         while at < len(events):
-            size = 1 if self._attempts.is_careful else max(self._options.batch, 1)
+            size = 1 if self.attempts.is_careful else max(self._options.batch, 1)
             some = events[at : at + size]
             at += size
             for event in some:
-                self._progress.begin(event.position)
-            await self._attempts.record_first()
-            if self._given_up.is_set() or not await self._attempts.handle(some):
+                self.progress.begin(event.position)
+            await self.attempts.record_first()
+            if self._given_up.is_set() or not await self.attempts.handle(some):
                 return False
             for event in some:
-                self._progress.done(event.position)
+                self.progress.done(event.position)
             self._update_unchecked()
         return True
 
@@ -357,8 +349,8 @@ class PartitionWorker:
         """Handle streams concurrently, each in order. Returns False if the rest is left to the next
         member."""
         for event in events:
-            if self._attempts.is_careful:
-                if not await self._one_after_another([event], work):
+            if self.attempts.is_careful:
+                if not await self.handle_in_turn([event]):
                     return False
                 continue
             while self._is_queue_full and not self._given_up.is_set():
@@ -368,8 +360,8 @@ class PartitionWorker:
                 return False
             self._queued += 1
             self._queued_bytes += size_of(event)
-            self._progress.begin(event.position)
-            await self._attempts.record_first()
+            self.progress.begin(event.position)
+            await self.attempts.record_first()
             stream = _subject_of(event)
             stream_queue = self._stream_queues.get(stream)
             if stream_queue is not None:
@@ -400,13 +392,13 @@ class PartitionWorker:
         while stream_queue:
             event = stream_queue.popleft()
             try:
-                is_done = await self._attempts.handle([event])
+                is_done = await self.attempts.handle([event])
             except RetryAbandoned:
                 is_done = False
             self._dequeued.set()  # also lets `_side_by_side` see a release
             if not is_done:
                 return  # keep the queue, so that later events of this stream do not start
-            self._progress.done(event.position)
+            self.progress.done(event.position)
             self._queued -= 1
             self._queued_bytes -= size_of(event)
         del self._stream_queues[stream]
@@ -429,7 +421,7 @@ class PartitionWorker:
     async def _move_mark(self, *others: Mark, given_up: asyncio.Event | None = None) -> None:
         """Move the group's mark to the end of the handled prefix. Raises `PartitionLost`, and as `persist`
         does."""
-        position = self._progress.position
+        position = self.progress.position
         marks = list(others)
         if position > self._marked:
             marks.append(Mark(mark_of_group(self._options.group), position, self._claim.generation))
@@ -437,30 +429,35 @@ class PartitionWorker:
             return
 
         async def move() -> None:
-            self._check_history(current_history(await self._feed.lineage(self._source, self._lineage)))
-            await self._store.move_marks(self._source.partition, marks)
+            self.check_history(current_history(await self._feed.lineage(self.source, self.lineage)))
+            if position > self._marked:
+                await self._before_mark(position)
+            await self._store.move_marks(self.source.partition, marks)
 
         try:
             await persist(move, given_up)
         except MarkRefused as refused:
             if refused.details.get("generation") != self._claim.generation:
                 raise PartitionLost(
-                    f"another member has claimed {self._source}", **refused.details
+                    f"another member has claimed {self.source}", **refused.details
                 ) from refused
             if others and len(marks) > len(others):  # the group's mark is already there
-                await persist(lambda: self._store.move_marks(self._source.partition, others), given_up)
+                await persist(lambda: self._store.move_marks(self.source.partition, others), given_up)
         self._marked = max(self._marked, position)
+
+    async def _before_mark(self, position: int) -> None:
+        """Store what must be stored before the group's mark moves to this position."""
 
     async def _check_claim(self) -> None:
         name = mark_of_group(self._options.group)
-        state = await persist(lambda: self._store.read_mark(self._source.partition, name))
+        state = await persist(lambda: self._store.read_mark(self.source.partition, name))
         if state.generation != self._claim.generation:
-            raise PartitionLost(f"the group's position in {self._source} was changed")
+            raise PartitionLost(f"the group's position in {self.source} was changed")
 
     async def _record_attempt(self, crashes: int | None) -> None:
         """See `attempts.Record`."""
         group = self._options.group
-        attempt = attempt_at(self._claim, group, self._progress.position)
+        attempt = attempt_at(self._claim, group, self.progress.position)
         marks = [] if attempt == self._attempt else [attempt]
         self._attempt = attempt
         if crashes is not None:
@@ -473,28 +470,38 @@ class PartitionWorker:
     async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
         """Replay parked events whenever the stream of links requests it, including requests from before the
         claim."""
+        for stream in self.parking.replay_requested:
+            await self._begin(self._replay_stream(stream), work)
+        async with aclosing(self._replay_requests(links_read)) as links:
+            async for link in links:
+                wanted = link.json().get("stream")
+                for stream in [wanted] if wanted else list(self.parking.by_stream):
+                    await self._begin(self._replay_stream(stream), work)
+
+    async def _replay_requests(self, links_read: int) -> AsyncGenerator[Event, None]:
+        """The links after this version that ask for a replay."""
         source = EventSource("stream", partition_of(self._links), self._links)
         links = self._store.subscribe(stream=self._links, after=write_cursor({source: links_read + 1}))
         links.trusts_cursor = True  # read under this claim
         async with links:
-            for stream in self._parking.replay_requested:
-                await self._begin(self._replay(stream), work)
             async for link in links:
                 if link.type == REPLAY_ASKED:
-                    wanted = link.json().get("stream")
-                    for stream in [wanted] if wanted else list(self._parking.by_stream):
-                        await self._begin(self._replay(stream), work)
+                    yield link
 
-    async def _replay(self, stream: str) -> None:
+    async def _replay_stream(self, stream: str) -> None:
         """Replay a stream's parked events in order, until one fails again."""
         with suppress(RetryAbandoned):
-            while (event := await self._attempts.next_parked(stream)) is not None:
-                if self._table is not None and self._progress.position < event.position:
-                    if self._given_up.is_set():  # a table that is before the event would apply it again
-                        return
-                    await pause(MARK_EVERY_S, self._given_up)
-                elif not await self._attempts.replay(event):
+            while (event := await self.attempts.next_parked(stream)) is not None:
+                if not await self.replay(event):
                     return
+
+    async def replay(self, event: Event) -> bool:
+        """Handle a parked event. Returns whether the replay of its stream continues. Raises as
+        `Attempts.replay` does."""
+        if self._table is None or self.progress.position >= event.position:
+            return await self.attempts.replay(event)
+        await pause(MARK_EVERY_S, self._given_up)  # a table that is before the event would apply it again
+        return not self._given_up.is_set()
 
 
 def _subject_of(event: Event) -> str:

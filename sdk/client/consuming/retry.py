@@ -44,6 +44,18 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
                 await pause(wait_s, given_up)
 
 
+async def unless_given_up(waiting: Awaitable[_T], given_up: asyncio.Event) -> _T | None:
+    """The result of a wait that is safe to cancel, or None once `given_up` is set."""
+    coming = asyncio.ensure_future(waiting)
+    enough = asyncio.ensure_future(given_up.wait())
+    try:
+        await asyncio.wait((coming, enough), return_when=asyncio.FIRST_COMPLETED)
+        return None if given_up.is_set() else coming.result()
+    finally:
+        coming.cancel()
+        enough.cancel()
+
+
 async def pause(wait_s: float, given_up: asyncio.Event) -> None:
     """Wait for `wait_s`, or until `given_up` is set."""
     with suppress(TimeoutError):

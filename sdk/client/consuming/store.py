@@ -71,6 +71,8 @@ class SendHeartbeat(Protocol):
         *,
         behind: int = 0,
         leaves: bool = False,
+        ordered: bool = False,
+        has_prefixes: bool = False,
     ) -> MemberShare: ...
 
 

@@ -24,12 +24,19 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
-from allsource.client.consuming.options import Backoff, Context, ParkingTable, ReplayContext, Table
+from allsource.client.consuming.options import (
+    Backoff,
+    BatchContext,
+    Context,
+    ParkingTable,
+    ReplayContext,
+    Table,
+)
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest, StorageFault
@@ -71,6 +78,10 @@ def replay_row(group: str) -> str:
 
 def _row_of(context: Context) -> str:
     return replay_row(context.group) if isinstance(context, ReplayContext) else context.group
+
+
+def _parts_of(context: Context) -> Sequence[Context]:
+    return context.parts if isinstance(context, BatchContext) else (context,)
 
 
 @runtime_checkable
@@ -155,7 +166,7 @@ class RetryingTable:
         if stored == current:
             return
         seen = lineage_of(json.loads(stored)) if stored else founding_of(self._lineage)
-        if position is not None and (end := common_end(seen, position, self._lineage)) != position:
+        if position and (end := common_end(seen, position, self._lineage)) != position:
             raise _history_changed(group, partition, position, end)
         try:
             await table.set_lineage(group, partition, generation, current)
@@ -280,11 +291,28 @@ class SqliteTable:
         commits_each = connection.isolation_level is None or getattr(connection, "autocommit", None) is True
         if commits_each and not connection.in_transaction:
             raise _outside(context)
-        done = connection.execute(
-            _ADVANCE.format("?", "?", "?", "?", "?"),
-            (context.position, _row_of(context), context.partition, context.generation, context.position),
-        )
-        self._advances.check(context, is_done=done.rowcount == 1)
+        for part in _parts_of(context):
+            done = connection.execute(
+                _ADVANCE.format("?", "?", "?", "?", "?"),
+                (part.position, _row_of(part), part.partition, part.generation, part.position),
+            )
+            self._advances.check(part, is_done=done.rowcount == 1)
+
+    async def generation(self, group: str) -> int:
+        """The highest generation of the group's rows; 0 if it has none."""
+        return int(self._connection.execute(_GENERATION.format("?"), (group,)).fetchone()[0])
+
+    async def rebuild(
+        self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
+    ) -> None:
+        """The transaction of `Consumer.rebuild`."""
+        with self._connection as connection:
+            if not connection.in_transaction:
+                connection.execute("BEGIN IMMEDIATE")
+            rows = [(group, partition, 0, generation) for partition in range(partitions)]
+            connection.executemany(_SQLITE_ADD, rows)
+            connection.execute(_REWIND.format("?1", "?2"), (group, generation))
+            clear(connection)
 
 
 class PostgresTable:
@@ -353,15 +381,11 @@ class PostgresTable:
 
     async def _run(self, method: str, query: str, *arguments: Any) -> Any:
         """Call a method of one of the pool's connections. Raises `TimeoutError` if the server is silent."""
-        pool = self._pool
-        async with (
-            asyncio.timeout(STATEMENT_TIMEOUT_S),
-            pool.acquire() if hasattr(pool, "acquire") else nullcontext(pool) as connection,
-        ):
+        async with asyncio.timeout(STATEMENT_TIMEOUT_S), self._connect() as connection:
             try:
                 return await getattr(connection, method)(query, *arguments)
             except asyncio.CancelledError:
-                if connection is not pool:
+                if connection is not self._pool:
                     connection.terminate()  # or else the pool would wait for the server's response
                 raise
 
@@ -369,15 +393,28 @@ class PostgresTable:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""
         if not connection.is_in_transaction():
             raise _outside(context)
-        done = await connection.execute(
-            _ADVANCE.format("$1", "$2", "$3", "$4", "$5"),
-            context.position,
-            _row_of(context),
-            context.partition,
-            context.generation,
-            context.position,
-        )
-        self._advances.check(context, is_done=done == "UPDATE 1")
+        for part in _parts_of(context):
+            done = await connection.execute(
+                _ADVANCE.format("$1", "$2", "$3", "$4", "$5"),
+                *(part.position, _row_of(part), part.partition, part.generation, part.position),
+            )
+            self._advances.check(part, is_done=done == "UPDATE 1")
+
+    async def generation(self, group: str) -> int:
+        """As `SqliteTable.generation`."""
+        return int(await self._run("fetchval", _GENERATION.format("$1"), group))
+
+    async def rebuild(
+        self, group: str, partitions: int, generation: int, clear: Callable[[Any], Any]
+    ) -> None:
+        """As `SqliteTable.rebuild`. A handler that has advanced commits before `clear` runs."""
+        async with self._connect() as connection, connection.transaction(isolation="read_committed"):
+            await connection.execute(_LOCK_ALL, group, generation, partitions)
+            await connection.execute(_REWIND.format("$1", "$2"), group, generation)
+            await clear(connection)
+
+    def _connect(self) -> Any:
+        return self._pool.acquire() if hasattr(self._pool, "acquire") else nullcontext(self._pool)
 
 
 _CLAIM = f"""
@@ -404,6 +441,17 @@ UPDATE {TABLE} SET lineage = {{}} WHERE name = {{}} AND partition = {{}} AND gen
 _ADVANCE = f"""
 UPDATE {TABLE} SET position = {{}}
 WHERE name = {{}} AND partition = {{}} AND generation = {{}} AND position < {{}}"""
+_GENERATION = f"SELECT coalesce(max(generation), 0) FROM {TABLE} WHERE name = {{}}"
+_LOCK_ALL = f"""
+INSERT INTO {TABLE} (name, partition, position, generation)
+SELECT $1, number, 0, $2 FROM generate_series(0, $3::integer - 1) AS number
+ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation"""
+"""Locks the rows in the order in which `advance` does, which avoids a deadlock."""
+_REWIND = f"""
+UPDATE {TABLE} SET generation = {{1}},
+    position = CASE WHEN name IN ({{0}}, {{0}} || '/replay') THEN 0 ELSE -1 END
+WHERE name = {{0}} OR substr(name, 1, length({{0}}) + 1) = {{0}} || '/'"""
+"""The other rows are those of parked events, and become void (`table_parking`)."""
 
 
 def _position_of(stored: int) -> int | None:
@@ -428,8 +476,9 @@ def _history_changed(group: str, partition: int, position: int, end: int | None)
     keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
     return HandlerFailed(
         f"group {group!r}: its table has handled partition {partition} up to position {position}, and "
-        "that event belongs to another cluster, or a restore or a forced recovery has lost it. Delete the "
-        f"group's rows in {TABLE} and the effects of its handler, so that it starts again{keep}",
+        "that event belongs to another cluster, or a restore or a forced recovery has lost it. Call the "
+        f"consumer's `rebuild`, or delete the group's rows in {TABLE} and the effects of its handler, so "
+        f"that it starts again{keep}",
         partition=partition,
         reason=HistoryChanged.code,
         last_position=end,

@@ -21,6 +21,7 @@ from allsource.cluster.protocol.requests import (
     AppendResult,
     ChunkSlice,
     FindEventId,
+    GroupHeartbeat,
     Lag,
     ListStreams,
     OnBehalf,
@@ -233,6 +234,8 @@ def test_a_lag_is_estimated_from_the_end_of_the_partition() -> None:
         (3, PassOn(deletion_request(Deletion("delete", "s", skip_to=4), bytes(16), 32))),
         (3, ReadPartition(3, token="3:1", history=0)),
         (3, ReadPartition(3).among(("a", "b"))),
+        (3, GroupHeartbeat("g", "m", ordered=True)),
+        (3, GroupHeartbeat("g", "m", has_prefixes=True)),
     ],
 )
 def test_a_request_that_the_release_cannot_serve_is_not_sent(log_format: int, request_: Any) -> None:

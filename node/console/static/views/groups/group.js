@@ -80,6 +80,7 @@ function summaryOf(group) {
       ["Members", count(group.members.length)],
     ]),
     group.filter && h("p", { class: "muted group-filter" }, "Handles ", filterOf(group.filter), "."),
+    group.ordered && h("p", { class: "muted group-order" }, "Ordered: one member handles all partitions, and any others stand by."),
     group.status in MEANINGS && h("p", { class: "muted" }, MEANINGS[group.status]));
 }
 

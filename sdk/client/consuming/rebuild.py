@@ -1,0 +1,98 @@
+"""Rebuilds a projection that keeps its position in a table.
+
+One transaction empties the application's tables, sets every position to 0 and raises every generation. So
+the data and the positions always agree, and a member that has not noticed cannot commit. The group is
+paused meanwhile, because an idle member would not notice by itself. An interrupted rebuild leaves the group
+paused, and running it again completes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, suppress
+from typing import Any
+
+from allsource.client.consuming.group import ConsumerGroup
+from allsource.client.consuming.options import Options
+from allsource.client.consuming.store import Access
+from allsource.client.consuming.tables import PostgresTable, SqliteTable
+from allsource.storage.model.arguments import describe_value, is_async
+from allsource.storage.model.errors import EventsDeleted, InvalidRequest, NotFound
+from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.notices import Notice
+from allsource.storage.model.partition import SYSTEM_PREFIX, deletions_stream
+from allsource.storage.model.snapshots import SNAPSHOT, is_scoped_snapshot
+from allsource.storage.subscriptions.group_control import ABOVE_CLAIMS
+from allsource.storage.subscriptions.subscription import OnDeleted, check_on_deleted
+
+_POLL_S = 0.05
+
+
+async def rebuild(
+    access: Access, options: Options, clear: Callable[[Any], Any], on_deleted: OnDeleted, release_s: float
+) -> None:
+    """See `Consumer.rebuild`. Members get `release_s` to finish their events in progress."""
+    check_on_deleted(on_deleted)
+    name, table = options.group, _checked_table(options, clear)
+    partitions = range(access.feed.partition_count)
+    if on_deleted == "raise":
+        for partition in partitions:
+            await _check_nothing_deleted(access, options, partition)
+    group, was_paused = ConsumerGroup(access, name), (await access.beat(name)).paused
+    before = await table.generation(name)
+    await group.pause()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(release_s):
+            while (await access.beat(name)).holders:  # noqa: ASYNC110 (the coordinator sends nothing)
+                await asyncio.sleep(_POLL_S)
+    marks = await asyncio.gather(
+        *[access.store.read_mark(each, mark_of_group(name)) for each in partitions]
+    )
+    generation = max(before, *[mark.generation for mark in marks]) + ABOVE_CLAIMS
+    try:
+        await table.rebuild(name, len(partitions), generation, clear)
+    except Exception:
+        if not was_paused and await table.generation(name) < generation:  # it was rolled back
+            await group.resume()
+        raise
+    await group._forget(above=generation, has_table=True)
+    await group.resume()
+
+
+def _checked_table(options: Options, clear: object) -> SqliteTable | PostgresTable:
+    table = options.table
+    if not isinstance(table, SqliteTable | PostgresTable):
+        raise InvalidRequest(
+            f"group {options.group!r} has no SqliteTable or PostgresTable, which a rebuild needs. Stop its"
+            " consumers, delete their effects, and reset the group"
+        )
+    if not callable(clear) or is_async(clear) != isinstance(table, PostgresTable):
+        kind = "an `async def`" if isinstance(table, PostgresTable) else "a plain function"
+        raise InvalidRequest(f"clear must be {kind} that takes the connection, not {describe_value(clear)}")
+    return table
+
+
+async def _check_nothing_deleted(access: Access, options: Options, partition: int) -> None:
+    """Raise `EventsDeleted` if one of the group's streams in this partition has lost events."""
+    name = deletions_stream(partition, access.feed.partition_count)
+    records = access.store.stream(name, backward=True)  # the role `read` allows only this direction
+    with suppress(NotFound):
+        async with aclosing(records):
+            async for record in records:
+                notice = Notice.of(record)
+                if notice and notice.first_version > 1 and _is_handled(notice.stream, options):
+                    raise EventsDeleted(
+                        f"group {options.group!r}: events of stream {notice.stream!r} were deleted, so a"
+                        " rebuild would lack their effects. Nothing was changed. To rebuild from the"
+                        ' remaining events, pass on_deleted="skip"',
+                        stream=notice.stream,
+                        partition=partition,
+                        count=notice.first_version - 1,
+                    )
+
+
+def _is_handled(stream: str, options: Options) -> bool:
+    """Whether the stream's events can reach the handler. Deleted events have no known types."""
+    is_internal = stream.startswith(SYSTEM_PREFIX) or is_scoped_snapshot(stream, SNAPSHOT)
+    return stream.startswith(options.selection.prefix) and not is_internal
