@@ -28,12 +28,13 @@ from allsource.cli.event_fields import (
 )
 from allsource.cli.loop import run_loop
 from allsource.cli.options import (
+    PREFIX,
     TAG,
     json_option,
 )
 from allsource.cli.output import echo, echo_json, note, say
 from allsource.cli.records import Record, Splitter, text_bytes_max
-from allsource.cli.show import event_json, event_line, partition_line, tag_line
+from allsource.cli.show import event_json, event_line, partition_line, stream_line, tag_line
 from allsource.cli.targets import Target, target_options
 from allsource.client import Client
 from allsource.client.arguments import Consistency
@@ -257,6 +258,12 @@ def _appended_line(result: AppendResult) -> str:
     "--partition", type=click.IntRange(0), help="Read a partition by position instead of a stream."
 )
 @click.option("--tag", type=TAG, help="Read all streams with this {tag}, in tag number order.")
+@click.option(
+    "--prefix",
+    type=PREFIX,
+    multiple=True,
+    help="Read all streams with this prefix, with causes before effects; repeatable. '' reads all.",
+)
 @click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
 @click.option(
     "--from", "from_", type=click.IntRange(1), help="Start at this version, position or tag number."
@@ -270,6 +277,7 @@ def read(
     stream: str | None,
     partition: int | None,
     tag: str | None,
+    prefix: tuple[str, ...],
     types: tuple[str, ...],
     from_: int | None,
     limit: int | None,
@@ -277,16 +285,23 @@ def read(
     local: bool,
     as_json: bool,
 ) -> int:
-    """Print the events of a stream, partition or tag.
+    """Print the events of a stream, partition, tag or prefix.
 
     Each line shows an event's version, time, type and data. With --partition, the line starts with the
-    position and the stream; with --tag, with the tag number and the stream. Data is shown as written, with
-    unprintable characters escaped. An erased event shows (erased).
+    position and the stream; with --tag, with the tag number and the stream; with --prefix, with the stream.
+    Data is shown as written, with unprintable characters escaped. An erased event shows (erased).
     """
-    if [stream, partition, tag].count(None) != 2:
-        raise click.UsageError("specify exactly one of STREAM, --partition N and --tag TAG")
+    if [stream, partition, tag, prefix or None].count(None) != 3:
+        raise click.UsageError(
+            "specify exactly one of STREAM, --partition N, --tag TAG and --prefix PREFIX"
+        )
+    if prefix and (from_ or backward or local):
+        raise click.UsageError(
+            "--prefix reads several partitions in one order, so it cannot have --from, --backward or"
+            " --local; `allsource tail --ordered --prefix` starts at a time, a cursor or the newest events"
+        )
     consistency: Consistency = "local" if local else "linearizable"
-    wanted = _ReadOptions(stream, partition, tag, types, from_, limit, backward, consistency)
+    wanted = _ReadOptions(stream, partition, tag, prefix, types, from_, limit, backward, consistency)
     run_loop(_read(target, wanted, as_json=as_json))
     return 0
 
@@ -297,6 +312,7 @@ class _ReadOptions(NamedTuple):
     stream: str | None
     partition: int | None
     tag: str | None
+    prefix: tuple[str, ...]
     types: tuple[str, ...]
     start: int | None
     """None: the first event, or the last one when reading backward."""
@@ -309,7 +325,7 @@ async def _read(target: Target, wanted: _ReadOptions, *, as_json: bool) -> None:
     show = (
         event_line if wanted.stream is not None else tag_line if wanted.tag is not None else partition_line
     )
-    show = event_json if as_json else show
+    show = event_json if as_json else stream_line if wanted.prefix else show
     left = wanted.limit
     async with AsyncExitStack() as closing:
         client = await closing.enter_async_context(target.connect())
@@ -330,6 +346,13 @@ async def _note_truncation(client: Client, stream: str, wanted: _ReadOptions) ->
 
 
 async def _events(client: Client, wanted: _ReadOptions) -> AsyncGenerator[Event, None]:
+    if wanted.prefix:
+        size = min(wanted.limit or PAGE_EVENTS, PAGE_EVENTS)
+        scan = client.scan(prefix=wanted.prefix, types=wanted.types, page=size, ordered=True)
+        async with aclosing(scan):
+            async for event in scan:
+                yield event
+        return
     if wanted.stream is not None:
         async for event in client.stream(
             wanted.stream,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from allsource.cli.transfer.selection import EndPositions
 from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
-from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.model.subscriptions import EventSource, Selection, write_cursor
 
 _LOOKED_AT = 1000
 """The page size for a stream with a type filter, which the client applies."""
@@ -17,6 +17,15 @@ async def newest_events(client: Client, selection: Selection, now: EndPositions,
         more = await _newest_on(client, selection, source, end, count)
         newest = sorted([*newest, *more], key=_when)[-count:]
     return newest
+
+
+async def before_newest(client: Client, selection: Selection, now: EndPositions, count: int) -> str:
+    """A cursor before the last `count` events. The partitions of `now` were read at different moments, so
+    it may have an effect without its cause, which only a subscription from here puts in order."""
+    firsts = dict(now.ends)
+    for event in reversed(await newest_events(client, selection, now, count)):
+        firsts[EventSource("partition", event.partition)] = event.position
+    return write_cursor(firsts)
 
 
 def _when(event: Event) -> tuple[int, int, int]:

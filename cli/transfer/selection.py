@@ -35,6 +35,7 @@ def subscribed(
         not_types=selection.not_types,
         after=after,
         start=start,
+        ordered=selection.ordered,
     )
 
 

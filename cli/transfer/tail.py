@@ -17,7 +17,7 @@ from allsource.cli.options import PREFIX, TAG
 from allsource.cli.output import echo, note
 from allsource.cli.show import event_json, event_line, partition_line, stream_line, tag_line
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.newest import newest_events
+from allsource.cli.transfer.newest import before_newest, newest_events
 from allsource.cli.transfer.progress import reporting_outages
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event
@@ -60,6 +60,7 @@ Examples:
 )
 @click.option("--after", metavar="CURSOR", help="Resume where an earlier `tail` stopped.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--ordered", is_flag=True, help="Merge the partitions, with every cause before its effects.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def tail(
     target: Target,
@@ -73,13 +74,15 @@ def tail(
     from_: str | None,
     after: str | None,
     follow: bool,
+    ordered: bool,
     as_json: bool,
 ) -> int:
     """Print the latest events, or follow new ones.
 
     Select a STREAM, a tag, a partition or a prefix; the default is all events. The events of one partition,
-    and so of one stream or tag, are printed in order. Different partitions are interleaved. If a node
-    fails, the command continues on another node without missing or repeating an event.
+    and so of one stream or tag, are printed in order. Different partitions are interleaved, unless
+    --ordered merges them. If a node fails, the command continues on another node without missing or
+    repeating an event.
 
     With -f, --from or --after, the command prints a cursor to standard error when it exits. Pass that
     cursor to --after to resume.
@@ -89,7 +92,7 @@ def tail(
     if last is None and from_ is None and after is None:
         last = LAST
     begin = Begin(last, start_of(from_), after or "")
-    selection = selection_of(stream, tag, partition, prefix or None, types, not_types)
+    selection = selection_of(stream, tag, partition, prefix or None, types, not_types, ordered=ordered)
     command = Tail(selection, shown_as(selection, as_json=as_json), follow=follow)
     try:
         run_loop(command.run(target, begin))
@@ -134,7 +137,9 @@ class Tail:
             if self._selection.stream and not self._follow:
                 await client.stream_info(self._selection.stream)  # `NotFound` rather than nothing
             now = await EndPositions.of(client, self._selection)
-            if begin.last is not None:
+            if begin.last is not None and self._selection.ordered:
+                begin = begin._replace(after=await before_newest(client, self._selection, now, begin.last))
+            elif begin.last is not None:
                 self._print(await newest_events(client, self._selection, now, begin.last))
                 begin, self.cursor = begin._replace(after=now.cursor), now.cursor
                 if not self._follow:
@@ -143,8 +148,11 @@ class Tail:
 
     async def _continue(self, client: Client, begin: Begin, now: EndPositions) -> None:
         """Print events from `begin` up to `now`, or indefinitely when following."""
-        async with subscribed(client, self._selection, after=begin.after, start=begin.start) as events:
+        events = subscribed(client, self._selection, after=begin.after, start=begin.start)
+        events.trusts_cursor = begin.last is not None and self._selection.ordered  # it names no history
+        async with events:
             self.cursor = events.cursor
+            events.on_waiting = lambda partitions: None  # `reporting_outages` says so
             if not self._follow and not now.missing(self.cursor):
                 return
             async with reporting_outages(events):

@@ -51,6 +51,11 @@ class MemberFormats:
         """Why this node must not accept an append with a feature of log format 4 now, or None if it may."""
         return self._refusal(FORMAT_WITH_LABELS, f"an append with {feature}", "written")
 
+    def ordering_refusal(self) -> UpgradeRequired | None:
+        """Why no ordered read may be served now, or None if it may. A member of an earlier release ignores
+        the timestamp that an append carries, and can lead a partition between two reads."""
+        return self._refusal(FORMAT_WITH_LABELS, "an ordered read", "read")
+
     def _refusal(self, log_format: int, what: str, effect: str) -> UpgradeRequired | None:
         if self._stored_format() >= log_format:
             return None

@@ -38,6 +38,7 @@ from allsource.node.http.guards import (
 )
 from allsource.node.http.ids import IdRoutes
 from allsource.node.http.labels import LabelRoutes
+from allsource.node.http.log import LogRoutes
 from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
@@ -62,6 +63,7 @@ from allsource.storage.model.partition import PARTITION_COUNT
 
 _MEDIA_TYPES = {
     "/metrics": ("text/plain",),
+    "/v1/log": PAGE_TYPES,
     "/v1/subscribe": (EVENT_STREAM,),
     OPENAPI: (JSON_TYPE,),
     ASYNCAPI: (JSON_TYPE,),
@@ -147,6 +149,7 @@ def make_app(
         ReadRoutes(*shared),
         IdRoutes(*shared),
         LabelRoutes(*shared),
+        LogRoutes(*shared),
         subscriptions,
         GroupRoutes(*shared),
         RetentionRoutes(*shared, audit, retention, peers),

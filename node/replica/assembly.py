@@ -120,6 +120,8 @@ class ReplicaContext(NamedTuple):
     """Why no record of log format 3 may be written now (`MemberFormats.deletion_refusal`)."""
     format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None
     """The same for a feature of log format 4 (`MemberFormats.format_4_refusal`)."""
+    ordering_refusal: Callable[[], AllsourceError | None] = lambda: None
+    """Why no ordered read may be served now (`MemberFormats.ordering_refusal`)."""
 
     def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
@@ -384,6 +386,7 @@ def _build_requests(
         in_flight_max=max(settings.limits.queue_capacity, IN_FLIGHT_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
         deletion_refusal=context.deletion_refusal,
+        ordering_refusal=context.ordering_refusal,
         format_4_refusal=context.format_4_refusal,
     )
     return service, batcher

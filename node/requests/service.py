@@ -104,13 +104,15 @@ class Service:
         held_bytes_max: int,
         deletion_refusal: Callable[[], AllsourceError | None] = lambda: None,
         format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None,
+        ordering_refusal: Callable[[], AllsourceError | None] = lambda: None,
     ) -> None:
         """`describe` builds the response to `GET /v1/cluster`. `scheduler` limits how many retries start in
         one loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
         flight. `deletion_refusal` returns why deletions are not allowed now, and `format_4_refusal` why a
-        feature of log format 4 is not."""
+        feature of log format 4 is not. `ordering_refusal` does so for ordered reads."""
         self.format_4_refusal = format_4_refusal
         self.deletion_refusal = deletion_refusal
+        self._ordering_refusal = ordering_refusal
         self._router = router
         self._batcher = batcher
         self._reads = reads
@@ -184,6 +186,8 @@ class Service:
                 partition = partition_of_read(request, self._partition_count)
                 if token := request.token:
                     min_index = parse_token(token, partition)
+                if type(request) is ReadPartition and request.ordered and (old := self._ordering_refusal()):
+                    raise old
             self._check_capacity(is_append)
         except AllsourceError as error:
             self._instruments.refused(error)

@@ -90,22 +90,22 @@ class TypedSubscription(Generic[V]):
     async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         """Yield batches of events, each with the cursor after it."""
         base = self.base
-        while fetched := await base.next_unless_closed():
-            source, span = fetched
-            self._unreported += span.deleted
+        while delivery := await base.next_delivery():
+            self._unreported += delivery.deleted
             values: list[Recorded[V]] = []
-            following = span.next
-            for event in span.events:
+            for event in delivery.events:
                 try:
                     values.append(self._types.recorded(event))
                 except UnreadableEvent:
-                    following = source.number_of(event)
                     if not values:
-                        base.passed(source, following + 1)
+                        base.passed_event(event)
                         raise
                     break  # yield the events before it first
-            base.passed(source, following)
-            batch = TypedBatch(values, base.cursor, following == span.next and base.is_caught_up)
+                base.passed_event(event)
+            is_whole = len(values) == len(delivery.events)
+            if is_whole:
+                base.passed_all(delivery)
+            batch = TypedBatch(values, base.cursor, is_whole and base.is_caught_up)
             if self._unreported:
                 batch = counted = _TypedBatchWithDeleted(*batch)
                 counted._deleted, self._unreported = self._unreported, 0
@@ -231,6 +231,7 @@ class Typed(Generic[V]):
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
         notices: Literal[False] = False,
+        ordered: bool = False,
     ) -> TypedSubscription[C]: ...
 
     @overload
@@ -245,6 +246,7 @@ class Typed(Generic[V]):
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
         notices: Literal[False] = False,
+        ordered: bool = False,
     ) -> TypedSubscription[V]: ...
 
     @overload
@@ -257,6 +259,7 @@ class Typed(Generic[V]):
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
         notices: bool,
+        ordered: bool = False,
     ) -> TypedSubscription[V | Notice]: ...
 
     def subscribe(
@@ -270,6 +273,7 @@ class Typed(Generic[V]):
         start: Start = "beginning",
         on_deleted: OnDeleted = "skip",
         notices: bool = False,
+        ordered: bool = False,
     ) -> TypedSubscription[Any]:
         """Subscribe to the events of these classes (by default all registered ones). The other arguments
         are as in the store's `subscribe`. With `notices`, a value can be a `Notice`."""
@@ -283,5 +287,6 @@ class Typed(Generic[V]):
             start=start,
             on_deleted=on_deleted,
             notices=notices,
+            ordered=ordered,
         )
         return TypedSubscription(base, self.types)

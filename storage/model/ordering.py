@@ -22,7 +22,7 @@ returns None. While the merge `is_idle`, the caller waits with the long polls of
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from operator import attrgetter
@@ -37,6 +37,7 @@ _EVENT_BYTES_AT_FIRST = 1024
 """The size that is assumed of a partition's events before the first have arrived."""
 
 _timestamp_of = attrgetter("timestamp_us")
+_place_of = attrgetter("timestamp_us", "partition", "position")
 
 
 class Fetch(NamedTuple):
@@ -289,6 +290,54 @@ class OrderedMerge:
     def held_bytes(self) -> int:
         """The approximate memory of the events that are fetched and not released."""
         return sum([each.size for each in self._all])
+
+
+class BackwardMerge:
+    """Collects the newest `limit` events of several partitions by (timestamp, partition, position), each
+    partition before its position in `befores`; 0 means from its newest event on.
+
+    The caller reads what is `wanted`, passes each page to `add`, and calls `release`, as often as it likes.
+    """
+
+    def __init__(self, befores: Mapping[int, int], limit: int) -> None:
+        self.events: list[Event] = []
+        """The result so far, newest first."""
+        self._limit = limit
+        self._unread = dict(befores)
+        """By partition, the position before which nothing has been read."""
+        self._held: list[Event] = []
+
+    def wanted(self) -> list[tuple[int, int]]:
+        """The partitions to read backward now, each with its first position; 0 for the newest."""
+        holding = {event.partition for event in self._held}
+        return [
+            (partition, max(0, before - 1))
+            for partition, before in self._unread.items()
+            if before != 1 and partition not in holding and len(self.events) < self._limit
+        ]
+
+    def add(self, partition: int, events: list[Event], next_from: int) -> None:
+        """Take a backward page, and the position at which the next one starts; 0 if there is none."""
+        self._held += events
+        self._unread[partition] = next_from + 1
+
+    def release(self) -> None:
+        """Move events to the result, until one of a partition that has not been read far enough may be
+        next."""
+        self._held.sort(key=_place_of)
+        counts = Counter(event.partition for event in self._held)
+        if any(before != 1 and not counts[partition] for partition, before in self._unread.items()):
+            return
+        while self._held and len(self.events) < self._limit:
+            self.events.append(event := self._held.pop())
+            counts[event.partition] -= 1
+            if not counts[event.partition] and self._unread[event.partition] != 1:
+                return
+
+    @property
+    def positions(self) -> dict[int, int]:
+        """The `befores` of a merge that continues after the result."""
+        return self._unread | {event.partition: event.position + 1 for event in self._held}
 
 
 def _cut(span: Span, size: int) -> Span:

@@ -168,7 +168,7 @@ class OrderedSubscription(Subscription):
     _reader: OrderedReader | None = None
     _begun_delivery: Delivery | None = None
     _reported_delivery: Delivery | None = None
-    _logged: tuple[int, ...] = ()
+    _reported_late: tuple[int, ...] = ()
     _follows = True
     """Whether it waits for new events."""
 
@@ -283,18 +283,21 @@ class OrderedSubscription(Subscription):
         return await self._feed.follow(source, first, self._selection, limit, waits=True, history=history)
 
     def _report(self, late: tuple[int, ...]) -> None:
-        """Set `trouble` while reads are late, and log each change."""
-        if late:
-            self.trouble = waiting_error(late)
-            if late != self._logged:
-                _log.warning("%s", self.trouble.message)
-        elif self._logged:
-            self.trouble = None
+        """Set `trouble` while reads are late, and report each change."""
+        if late or self._reported_late:
+            self.trouble = _waiting_error(late) if late else None
+        if late == self._reported_late:
+            return
+        self._reported_late = late
+        if self.on_waiting is not None:
+            self.on_waiting(late)
+        elif self.trouble is not None:
+            _log.warning("%s", self.trouble.message)
+        else:
             _log.info("the ordered reader continues")
-        self._logged = late
 
 
-def waiting_error(partitions: Sequence[int]) -> Unavailable:
+def _waiting_error(partitions: Sequence[int]) -> Unavailable:
     """The error that says for which partitions an ordered reader waits."""
     named = f"partition{'s' * (len(partitions) > 1)} {', '.join(map(str, partitions))}"
     return Unavailable(

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from datetime import datetime
 from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
@@ -214,6 +214,8 @@ class Subscription:
         self._failure: Exception | None = None
         self.is_closed = False
         """Whether `close` was called, or the `async with` has ended."""
+        self.on_waiting: Callable[[tuple[int, ...]], None] | None = None
+        """Receives `waiting_for` whenever that changes, in place of the log."""
         self.trouble: AllsourceError | None = None
         """The error that is currently delaying events, if any. The subscription retries indefinitely."""
 

@@ -23,6 +23,11 @@ _DELETED = {
     "properties": {"count": {"type": "integer", "minimum": 1}, "partition": {"type": "integer"}},
     "required": ["count", "partition"],
 }
+_WAITING = {
+    "type": "object",
+    "properties": {"partitions": {"type": "array", "items": {"type": "integer"}}},
+    "required": ["partitions"],
+}
 
 
 def document(partitions: int, prefix: str = "") -> dict[str, Any]:
@@ -38,6 +43,11 @@ def document(partitions: int, prefix: str = "") -> dict[str, Any]:
             "deleted", "The cursor has moved past events that were deleted before they were sent.", _DELETED
         ),
         "caughtUp": _message("caught-up", "The subscription has delivered all events committed so far."),
+        "waiting": _message(
+            "waiting",
+            "The partitions that hold up an ordered subscription; none once it continues.",
+            _WAITING,
+        ),
         "end": _message("end", "Why the node ends the subscription.", error),
     }
     grant = {

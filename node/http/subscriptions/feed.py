@@ -7,7 +7,7 @@ not fit is discarded, and read again when there is space.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Protocol
@@ -26,7 +26,6 @@ from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import RequestSource
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
-from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_MS = 30_000
@@ -35,6 +34,8 @@ FIND_MS = 5_000
 """The timeout of each read that searches for the start position."""
 AHEAD_BYTES = 1 << 20
 """A subscription that has buffered this much reads no further."""
+_ORDERED_BYTES = 32 << 10
+"""What an ordered subscription may buffer of each partition, if that is more."""
 POLL_S = 0.1
 """How often a blocked subscription checks whether memory was freed."""
 
@@ -61,16 +62,22 @@ class ServiceFeed(ClusterFeed):
         partitions: int,
         context: ConnectionContext,
         user_admission: UserAdmission,
-        prefix: Prefix = "",
+        selection: Selection,
     ) -> None:
-        """`user_admission` admits the subscriber's reads. `prefix` selects the subscribed streams."""
+        """`user_admission` admits the subscriber's reads. `selection` is what it subscribes to."""
         self.partition_count = partitions
         self.is_closed = False
         self.closing = False
         self._service = service
         self._context = context
         self._user_admission = user_admission
-        self._prefix = prefix
+        self._prefix = selection.prefix
+        self._is_ordered = selection.ordered
+        self.prefetch_bytes = max(AHEAD_BYTES, partitions * _ORDERED_BYTES) if selection.ordered else None
+        """The memory limit of an ordered subscription. It needs a page of every partition before it can
+        send any, so it limits itself."""
+        self._sent_before: dict[int, int] = {}
+        """By partition, the number before which everything was sent."""
         self._sizes: dict[_Place, int] = {}
         """The sizes of the pages that were read but not yet sent."""
         self._held = 0
@@ -115,15 +122,26 @@ class ServiceFeed(ClusterFeed):
         size = sum([piece.chunk.raw_size for piece in page.slices])
         return span_of(page, await self._context.work(size, page.events), first, selection)
 
-    def sent(self, source: EventSource, first: int) -> None:
-        """Release the memory of the span that starts at `first`."""
-        self._hold((source, first), 0)
+    def sent(self, ends: Mapping[int, int]) -> None:
+        """Release the memory of the pages that start before the `ends` of a delivery."""
+        self._sent_before.update(ends)
+        for place in [place for place in self._sizes if self._is_sent(place)]:
+            self._hold(place, 0)
         self._sent.set()
+
+    def _is_sent(self, place: _Place) -> bool:
+        source, first = place
+        return first < self._sent_before.get(source.partition, 0)
+
+    @property
+    def waits_for_memory(self) -> bool:
+        """Whether a page was discarded, and has not been read again."""
+        return self._turn.locked()
 
     def forget(self) -> None:
         """Release all buffered pages, and end the long polls."""
-        for source, first in list(self._sizes):
-            self.sent(source, first)
+        for place in list(self._sizes):
+            self._hold(place, 0)
         self.closing = True
         self._service.on_drain(self)
         self.closing = False
@@ -136,7 +154,7 @@ class ServiceFeed(ClusterFeed):
         self._context.hold_ahead(more)
 
     def _has_room(self) -> bool:
-        return self._held < AHEAD_BYTES and self._context.has_room_ahead()
+        return (self._is_ordered or self._held < AHEAD_BYTES) and self._context.has_room_ahead()
 
     async def _wait_for_capacity(self) -> None:
         """Wait until another page may be buffered."""
@@ -162,7 +180,12 @@ class ServiceFeed(ClusterFeed):
         def reply(outcome: Result | AllsourceError) -> None:
             if answer.done():  # the client may be gone
                 return
-            if place is not None and isinstance(outcome, Page) and outcome.slices:
+            if (
+                place is not None
+                and isinstance(outcome, Page)
+                and outcome.slices
+                and not self._is_sent(place)
+            ):
                 if not self._has_room():
                     answer.set_result(None)
                     return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from aiohttp import web
@@ -28,8 +29,9 @@ from allsource.node.http.subscriptions.transports import (
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.events import Event
-from allsource.storage.model.subscriptions import EventSource, Selection, Span, selection_of
+from allsource.storage.model.subscriptions import Delivery, Selection, selection_of
 from allsource.storage.model.times import TIME_FORMS, read_time
+from allsource.storage.subscriptions.ordered import subscription_of
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 100
@@ -75,6 +77,12 @@ START = (
         "Also send each truncation, deletion and erasure as an event. Not with `stream` or `tag`.",
         schemas.FLAG,
     ),
+    Parameter(
+        "ordered",
+        "query",
+        "Merge the partitions, so that every cause comes before its effects.",
+        schemas.FLAG,
+    ),
 )
 
 
@@ -101,7 +109,8 @@ class Subscriptions:
         {
             200: Returns(
                 "Server-Sent Events: `event` (its data is an event as in a page), `deleted` with a "
-                "count, `caught-up`, and `end` with an error. Each `id` is a cursor.",
+                "count, `caught-up`, `waiting` with the partitions that hold up an ordered subscription, "
+                "and `end` with an error. Each `id` is a cursor.",
                 EVENT_STREAM,
             )
         },
@@ -122,14 +131,15 @@ class Subscriptions:
         user_admission = UserAdmission(self._admission, self._service, caller.user)
         self._admission.check(caller.user, read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
-        feed = ServiceFeed(self._service, self._partitions, context, user_admission, selection.prefix)
-        events = Subscription(
+        feed = ServiceFeed(self._service, self._partitions, context, user_admission, selection)
+        events = subscription_of(
             feed,
             selection,
             after=after,
             start="beginning" if after else _start_in(query),
             page=PAGE_EVENTS,
             on_deleted="skip" if query.choice("on_deleted", "skip", "raise") else "raise",
+            prefetch_bytes=feed.prefetch_bytes,
         )
         events.separates_deleted = True  # so that each `deleted` message has a cursor of its own
         transport = _transport_for(request, query)
@@ -205,51 +215,68 @@ async def _send_all(
 ) -> None:
     """Raises `ConnectionError` when the client has gone, and `TimeoutError` when it takes nothing."""
     was_caught_up = False
+    waiting: tuple[int, ...] = ()
     await transport.begin(request, events.cursor)
     while True:
         try:
-            async with asyncio.timeout(HEARTBEAT_S):
-                source, span = await events.next_span()
-        except TimeoutError:
-            await transport.send("cursor", events.cursor)
-            continue
+            delivery = await _next_delivery(events)
         except AllsourceError as error:
             await transport.send("end", events.cursor, error_body(error))
             return
-        if not await _send_events(transport, events, source, span, context):
-            del span  # free the memory: the client may grant nothing for hours
+        if events.waiting_for != waiting:
+            waiting = events.waiting_for
+            await transport.send("waiting", events.cursor, {"partitions": waiting})
+        if delivery is None:
+            await transport.send("cursor", events.cursor)
+            if feed.waits_for_memory:  # ordered subscriptions may each hold what the others wait for
+                await events.pause()
+                feed.forget()
+                events.resume()
+            continue
+        if not await _send_events(transport, events, delivery, context):
+            del delivery  # free the memory: the client may grant nothing for hours
             await events.pause()
             feed.forget()
             await transport.granted()
             events.resume()
             continue
-        feed.sent(source, span.first)
-        events.passed(source, span.next)
-        if span.deleted:
-            deleted = {"count": span.deleted, "partition": source.partition}
-            await transport.send("deleted", events.cursor, deleted)
+        feed.sent(delivery.ends)
+        events.passed_all(delivery)
+        if delivery.deleted:
+            [partition] = delivery.ends
+            await transport.send(
+                "deleted", events.cursor, {"count": delivery.deleted, "partition": partition}
+            )
         if events.is_caught_up and not was_caught_up:
             await transport.send("caught-up", events.cursor)
         was_caught_up = events.is_caught_up
 
 
+async def _next_delivery(events: Subscription) -> Delivery | None:
+    """The next delivery; None when a heartbeat is due, or `waiting_for` has changed."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(HEARTBEAT_S) as timeout:
+            events.on_waiting = lambda partitions: None if timeout.expired() else timeout.reschedule(0)
+            try:
+                return await events.next_delivery()
+            finally:
+                events.on_waiting = lambda partitions: None
+    return None
+
+
 async def _send_events(
-    transport: SubscriptionTransport,
-    events: Subscription,
-    source: EventSource,
-    span: Span,
-    context: ConnectionContext,
+    transport: SubscriptionTransport, events: Subscription, delivery: Delivery, context: ConnectionContext
 ) -> bool:
-    """Send the span's events. Returns False if the client gave no credit for `UNWANTED_S`."""
+    """Send the delivery's events. Returns False if the client gave no credit for `UNWANTED_S`."""
     at = 0
-    while at < len(span.events):
+    while at < len(delivery.events):
         try:
             async with asyncio.timeout(UNWANTED_S):
                 granted = await transport.granted()
         except TimeoutError:
             return False
-        some = span.events[at : at + granted]
-        batch = [(event, _cursor_after(events, source, event)) for event in some]
+        some = delivery.events[at : at + min(granted, PAGE_EVENTS)]
+        batch = [(event, _cursor_after(events, event)) for event in some]
         await transport.send_events(
             await context.work(_effort(some), partial(transport.text_of, batch)), len(some)
         )
@@ -257,9 +284,9 @@ async def _send_events(
     return True
 
 
-def _cursor_after(events: Subscription, source: EventSource, event: Event) -> str:
+def _cursor_after(events: Subscription, event: Event) -> str:
     """Advance the cursor past an event and return it."""
-    events.passed(source, source.number_of(event) + 1)
+    events.passed_event(event)
     return events.cursor
 
 
@@ -283,6 +310,7 @@ def _selection_in(query: Query) -> Selection:
         query.types("type"),
         query.types("not_type"),
         notices=query.flag("notices"),
+        ordered=query.flag("ordered"),
     )
 
 

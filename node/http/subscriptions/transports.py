@@ -67,7 +67,7 @@ class SubscriptionTransport(Protocol):
         ...
 
     async def send(self, kind: str, cursor: str, data: Any = None) -> None:
-        """Send the cursor alone (`cursor`), `deleted`, `caught-up`, or `end` with the reason."""
+        """Send the cursor alone (`cursor`), `deleted`, `caught-up`, `waiting`, or `end` with the reason."""
         ...
 
     async def close(self) -> None:
