@@ -17,7 +17,7 @@ from allsource.node.http import responses, shapes
 from allsource.node.http.callers import caller_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
-from allsource.node.http.queries import DIRECTION, TIMES, LIMIT, NOT_TYPES, PREFIXES, TIMEOUTS, TYPES, Query
+from allsource.node.http.queries import DIRECTION, LIMIT, NOT_TYPES, PREFIXES, TIMEOUTS, TIMES, TYPES, Query
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.storage.model.errors import HistoryChanged, Unavailable, UpgradeRequired

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from math import inf
 from typing import Any, TypeAlias
 
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest, Unavailable
@@ -34,8 +35,8 @@ _log = logging.getLogger("allsource.reader")
 
 class OrderedReader:
     """Runs a merge. `read` must be linearizable. `poll` is a long poll; without it, the reader must not be
-    used after the merge is complete. While reads are late, `on_late` receives their partitions every
-    `LATE_S`, and afterwards an empty tuple."""
+    used after the merge is complete. `on_late` receives `late` several times a second while reads are in
+    flight, and once afterwards."""
 
     def __init__(
         self,
@@ -54,6 +55,8 @@ class OrderedReader:
         self._reads: dict[int, tuple[float, asyncio.Task[None]]] = {}
         """By partition: when its read was sent, and the task."""
         self._polls: dict[int, asyncio.Task[None]] = {}
+        self._waiting_since = inf
+        """Since when the caller has waited for the next delivery."""
         self._timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         self._ready: Delivery | None = None
@@ -62,17 +65,20 @@ class OrderedReader:
 
     async def peek(self) -> Delivery:
         """Wait for the next delivery, which stays the next one until `pop`. It is safe to cancel. Raises
-        the error of a failed read once nothing more can be released."""
+        the error of a failed read."""
         while self._ready is None:
+            if self._failure is not None:
+                raise self._failure
             self._changed.clear()
             self._release()
-            if self._failure is None and self._send() and self._ready is not None:
+            has_sent = self._send()
+            if self._ready is None:
+                self._waiting_since = min(self._waiting_since, self._loop.time())
+                await self._changed.wait()
+            elif has_sent:
                 for _ in range(2):  # the tasks start, and their requests leave, before the caller works
                     await asyncio.sleep(0)
-            if self._ready is None:
-                if self._failure is not None:
-                    raise self._failure
-                await self._changed.wait()
+        self._waiting_since = inf
         return self._ready
 
     def pop(self) -> None:
@@ -99,7 +105,7 @@ class OrderedReader:
             task = self._loop.create_task(self._fetch(fetch, self._read, self.merge.add, self._reads))
             self._reads[fetch.partition] = now, task
         if fetches and self._timer is None:
-            self._timer = self._loop.call_later(LATE_S, self._check_late)
+            self._timer = self._loop.call_later(LATE_S / 4, self._check_late)
         if self._poll is not None and self.merge.is_idle:
             for fetch in self.merge.polls():
                 if fetch.partition not in self._polls:  # an earlier one still wakes the reader
@@ -119,14 +125,17 @@ class OrderedReader:
 
     @property
     def late(self) -> tuple[int, ...]:
-        """The partitions whose reads have had no response for `LATE_S`."""
-        sent_by = self._loop.time() - LATE_S * 0.99  # a timer can fire slightly early
+        """The partitions for whose reads the caller has waited for `LATE_S`. The time that it spends on
+        events does not count, because it may block the loop."""
+        sent_by = self._loop.time() - LATE_S
+        if self._waiting_since > sent_by:
+            return ()
         return tuple(
             sorted([number for number, (sent, _) in self._reads.copy().items() if sent <= sent_by])
         )
 
     def _check_late(self) -> None:
-        self._timer = self._loop.call_later(LATE_S, self._check_late) if self._reads else None
+        self._timer = self._loop.call_later(LATE_S / 4, self._check_late) if self._reads else None
         self._on_late(self.late)
 
     async def close(self) -> None:

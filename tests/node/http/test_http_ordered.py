@@ -1,0 +1,171 @@
+"""Ordered reading over HTTP: pages of the whole store in both directions, and ordered subscriptions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+from uuid import uuid4
+
+import aiohttp
+import pytest
+
+from allsource import NewEvent
+from allsource.client import BlockingClient
+from allsource.node.http import log
+from allsource.node.http.connection import HttpConnection
+from allsource.node.http.subscriptions import subscribe
+from allsource.testing.node import MemoryNode
+from tests.support.followers import Follower, messages
+
+
+@pytest.fixture
+def prefix() -> str:
+    return f"{uuid4().hex}-"
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[MemoryNode]:
+    with MemoryNode(partitions=8) as node:
+        yield node
+
+
+@pytest.fixture(scope="module")
+def client(node: MemoryNode) -> Iterator[BlockingClient]:
+    with node.blocking_client() as client:
+        yield client
+
+
+@pytest.fixture
+async def http(node: MemoryNode) -> AsyncIterator[aiohttp.ClientSession]:
+    async with aiohttp.ClientSession(node.http) as session:
+        yield session
+
+
+def write_chain(client: BlockingClient, prefix: str, numbers: range, padding: int = 0) -> None:
+    for number in numbers:
+        event = NewEvent.json("Odd" if number % 2 else "Even", number, metadata="x" * padding)
+        client.append(f"{prefix}{number % 7}", event)
+
+
+async def pages(http: aiohttp.ClientSession, **query: Any) -> list[dict[str, Any]]:
+    read: list[dict[str, Any]] = []
+    while not read or not read[-1]["is_last"]:
+        query |= {"from": read[-1]["next_from"]} if read else {}
+        async with http.get("/v1/log", params=query) as answer:
+            assert answer.status == 200, await answer.text()
+            read.append(await answer.json())
+    return read
+
+
+def numbers_in(read: list[dict[str, Any]]) -> list[int]:
+    return [event["data"] for page in read for event in page["events"]]
+
+
+@pytest.mark.parametrize("limit", [1, 7, 1000])
+async def test_pages_cover_the_store_in_both_directions(http, client, prefix, limit) -> None:
+    write_chain(client, prefix, range(30))
+    client.truncate(f"{prefix}0", 2)
+    forward = await pages(http, prefix=prefix, limit=limit)
+    backward = await pages(http, prefix=prefix, limit=limit, direction="backward")
+    assert numbers_in(forward) == numbers_in(backward)[::-1] == list(range(1, 30))
+    assert all(len(page["events"]) <= limit for page in forward + backward)
+    assert (backward[-1]["next_from"], sum(page["deleted"] for page in forward) >= 1) == (None, True)
+
+    write_chain(client, prefix, range(30, 33))
+    end = forward[-1]["next_from"]
+    assert numbers_in(await pages(http, prefix=prefix, **{"from": end})) == [30, 31, 32]
+    followed = await messages(http, prefix=prefix, after=end, ordered="true")
+    assert [message.data["data"] for message in followed if message.kind == "event"] == [30, 31, 32]
+
+
+async def test_pages_are_filtered_by_type_and_time(http, client, prefix) -> None:
+    write_chain(client, prefix, range(12))
+    [page] = await pages(http, prefix=prefix)
+    times = {"since": page["events"][2]["timestamp"], "until": page["events"][8]["timestamp"]}
+    for direction, step in (("forward", 1), ("backward", -1)):
+        read = await pages(http, prefix=prefix, type="Even", direction=direction, limit=3, **times)
+        assert numbers_in(read) == [2, 4, 6, 8][::step]
+
+
+async def test_the_newest_events_may_all_be_in_one_partition(http, client, prefix, monkeypatch) -> None:
+    write_chain(client, prefix, range(7))
+    client.append(f"{prefix}0", [NewEvent.json("T", number) for number in range(7, 100)])
+    client.erase(f"{prefix}0", [1])  # its record is the newest entry, and is not shown
+    async with http.get("/v1/log?direction=backward&limit=95") as answer:
+        assert numbers_in([await answer.json()]) == list(range(99, 4, -1))
+    monkeypatch.setattr(log, "BACKWARD_STEPS", 1)
+    read = await pages(http, prefix=prefix, direction="backward")
+    assert (len(read) > 1, numbers_in(read)) == (True, [*range(99, 0, -1), None])
+
+
+async def test_a_page_of_cloudevents_links_to_the_next(http, client, prefix) -> None:
+    write_chain(client, prefix, range(3))
+    headers = {"Accept": "application/cloudevents-batch+json"}
+    async with http.get("/v1/log", params={"prefix": prefix, "limit": 2}, headers=headers) as answer:
+        following = answer.links["next"]["url"]
+    async with http.get(following.relative(), headers=headers) as answer:
+        assert [event["data"] for event in await answer.json(content_type=None)] == [2]
+
+
+@pytest.mark.parametrize(
+    "url", ["log?from=nowhere", "log?from=x&direction=backward", "log?limit=0", "subscribe?ordered=1"]
+)
+async def test_an_invalid_query_is_rejected(http, url) -> None:
+    async with http.get(f"/v1/{url}") as answer:
+        assert (answer.status, (await answer.json())["error"]) == (400, "invalid")
+
+
+async def test_each_server_sent_event_has_the_cursor_after_it(http, client, prefix) -> None:
+    write_chain(client, prefix, range(10))
+    query = {"prefix": prefix, "ordered": "true"}
+    async with http.get("/v1/subscribe", params=query) as answer:
+        follower = Follower(answer)
+        assert await follower.events(4) == [0, 1, 2, 3]
+    async with http.get(
+        "/v1/subscribe", params=query, headers={"Last-Event-ID": follower.last_id}
+    ) as answer:
+        follower = Follower(answer)
+        assert await follower.events(6) == [4, 5, 6, 7, 8, 9]
+        write_chain(client, prefix, range(10, 20))
+        assert await follower.events(10) == list(range(10, 20))
+
+
+async def test_a_websocket_continues_in_order_after_its_credit_ran_out(http, client, prefix, monkeypatch):
+    monkeypatch.setattr(subscribe, "UNWANTED_S", 0.001)
+    write_chain(client, prefix, range(12))
+    received: list[int] = []
+    async with http.ws_connect(f"/v1/subscribe?prefix={prefix}&ordered=true&grant=3") as socket:
+        while len(received) < 12:
+            if (message := await socket.receive_json(timeout=60))["kind"] == "event":
+                received.append(message["data"]["data"])
+                if len(received) % 3 == 0:
+                    await asyncio.sleep(0.01)
+                    await socket.send_json({"grant": 3})
+    assert received == list(range(12))
+
+
+async def test_pages_that_together_exceed_the_read_ahead_do_not_block_the_merge(
+    http, client, prefix
+) -> None:
+    write_chain(client, prefix, range(21), padding=60_000)
+    for number in range(7):
+        client.append(f"{prefix}{number}", NewEvent.json("Large", [21 + number, "x" * 500_000]))
+    async with http.get("/v1/subscribe", params={"prefix": prefix, "ordered": "true"}) as answer:
+        assert await Follower(answer).events(21) == list(range(21))
+    assert [data[0] for data in numbers_in(await pages(http, prefix=prefix))[21:]] == list(range(21, 28))
+
+
+async def test_a_subscription_gives_up_its_pages_while_memory_is_short(http, client, prefix, monkeypatch):
+    """Otherwise several could each hold the memory that the others wait for."""
+    write_chain(client, prefix, range(14))
+    held = [0]
+
+    def hold_ahead(connection: HttpConnection, more: int) -> None:
+        held.append(held[-1] + more)
+
+    monkeypatch.setattr(subscribe, "HEARTBEAT_S", 0.05)
+    monkeypatch.setattr(HttpConnection, "hold_ahead", hold_ahead)
+    monkeypatch.setattr(HttpConnection, "has_room_ahead", lambda _: not held[-1] or 0 in held[1:])
+    async with http.get("/v1/subscribe", params={"prefix": prefix, "ordered": "true"}) as answer:
+        assert await Follower(answer).events(14) == list(range(14))
