@@ -15,6 +15,7 @@ from allsource.cluster.protocol.subscriptions import read_of, span_of
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.http import responses, shapes
 from allsource.node.http.callers import caller_of
+from allsource.node.http.clock import advance_clock, clock_in
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import DIRECTION, LIMIT, NOT_TYPES, PREFIXES, TIMEOUTS, TIMES, TYPES, Query
@@ -98,6 +99,7 @@ class LogRoutes(ServiceRoutes):
         events, next_from, is_last, deleted = await read(
             request, selection, query.text("from"), limit, ends
         )
+        advance_clock(request, max([clock_in(request), *(event.timestamp_us for event in events)]))
         form = responses.form_of(request)
         fields = {"next_from": next_from, "is_last": is_last, "deleted": deleted}
         render = partial(responses.events_body, form, fields, events)

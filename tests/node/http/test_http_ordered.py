@@ -15,6 +15,7 @@ from allsource.client import BlockingClient
 from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
 from allsource.node.http.subscriptions import subscribe
+from allsource.storage.model.times import as_microseconds, read_time
 from allsource.testing.node import MemoryNode
 from tests.support.followers import Follower, messages
 
@@ -55,6 +56,10 @@ async def pages(http: aiohttp.ClientSession, **query: Any) -> list[dict[str, Any
         async with http.get("/v1/log", params=query) as answer:
             assert answer.status == 200, await answer.text()
             read.append(await answer.json())
+            for event in read[-1]["events"]:
+                assert int(answer.headers["X-Allsource-Clock"]) >= as_microseconds(
+                    read_time(event["timestamp"])
+                )
     return read
 
 
