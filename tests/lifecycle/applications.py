@@ -17,8 +17,9 @@ FILTERS = {
     "orders": Filter("order-"),
     "all": Filter(),
     "logs": Filter("log-"),
+    "several": Filter(("log-", "order-eu-")),
 }
-WIDER = {"payments": "orders", "orders": "all", "logs": "all"}
+WIDER = {"payments": "orders", "orders": "all", "logs": "several", "several": "all"}
 GROUPS: dict[str, dict[str, Any]] = {
     "ledger": {"table": True, "poison": "park", "on_deleted": "raise"},
     "totals": {"table": True, "poison": "stop", "on_deleted": "skip", "batch": 3},
@@ -26,7 +27,12 @@ GROUPS: dict[str, dict[str, Any]] = {
     "search": {"poison": "stop", "on_deleted": "raise", "notices": True},
 }
 """The options of each group. The group with notices has a typed handler."""
-SUBSCRIBERS = {"everything": {}, "orders": {"prefix": "order-"}, "order-1": {"stream": "order-1"}}
+SUBSCRIBERS = {
+    "everything": {},
+    "orders": {"prefix": "order-"},
+    "order-1": {"stream": "order-1"},
+    "several": {"prefix": ("log-1", "order-", "order-eu-")},
+}
 
 
 class Member(NamedTuple):
@@ -83,10 +89,14 @@ class Group:
         return self.database.execute("SELECT * FROM effects ORDER BY rowid").fetchall()
 
     def start_over(self) -> None:
-        """Forget all effects and positions, as the guide describes for rebuilding a projection."""
+        """Forget all effects and positions, while no member runs."""
         with self.database:
-            self.database.execute("DELETE FROM effects")
             self.database.execute("DELETE FROM allsource_marks WHERE name = ?", [self.name])
+            self.clear(self.database)
+
+    def clear(self, database: sqlite3.Connection) -> None:
+        """Forget all effects, in the caller's transaction."""
+        database.execute("DELETE FROM effects")
         self.released |= self.done
         self.done, self.reached, self.is_unaccounted = set(), {}, False
 

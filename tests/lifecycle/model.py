@@ -16,8 +16,12 @@ OVERHEAD_BYTES_MAX = 60
 class Filter(NamedTuple):
     """The events that a group follows."""
 
-    prefix: str = ""
+    prefix: str | tuple[str, ...] = ""
     types: tuple[str, ...] = ()
+
+    def has_streams_of(self, other: Filter) -> bool:
+        theirs = [other.prefix] if isinstance(other.prefix, str) else other.prefix
+        return all(prefix.startswith(self.prefix) for prefix in theirs)
 
     def matches(self, event: Stored) -> bool:
         return event.stream.startswith(self.prefix) and (not self.types or event.type in self.types)

@@ -161,7 +161,7 @@ async def errors_are_true(world: World, group: Group) -> None:
             world.seen["table rebuilt"] += 1
             others = list(group.members)
             await group.stop()
-            group.start_over()
+            await member.consumer.rebuild(group.clear, on_deleted="skip")
             for other in others:
                 group.start(world.client, other.filter)
         elif isinstance(error, HandlerFailed) and error.details.get("stream") in group.failing:

@@ -19,6 +19,7 @@ from allsource.client import (
     BINARY,
     AppendResult,
     EventIdConflict,
+    EventsDeleted,
     HistoryChanged,
     InvalidRequest,
     NewEvent,
@@ -287,13 +288,13 @@ async def widen_filter(world: World, name: str) -> None:
     await append_everywhere(world)
 
 
-@step(2, name=tuple(GROUPS), filter=("payments", "orders", "logs"))
+@step(2, name=tuple(GROUPS), filter=("payments", "orders", "logs", "several"))
 async def replace_filter(world: World, name: str, filter: str) -> None:
     """A member whose filter conflicts gets an error. The filter changes once the others have stopped."""
     group, wanted = existing(world, name), FILTERS[filter]
     old = world.model.filters[name]
     only_if(wanted != old)
-    if oracle.at_work(world, name) and old.prefix and old.prefix != wanted.prefix:
+    if oracle.at_work(world, name) and not (old.has_streams_of(wanted) or wanted.has_streams_of(old)):
         member = group.start(world.client, wanted)
 
         async def has_ended() -> None:
@@ -347,6 +348,23 @@ async def reset_group(world: World, name: str, to: str) -> None:
         group.done = set()
     output = await world.run("groups", "reset", name, "--to", to, "--yes", may_fail=True)
     require(bool(output.status) == (group.has_table and to == "start"), f"`groups reset`: {output.text}")
+
+
+@step(2, name=tuple(name for name, options in GROUPS.items() if "table" in options))
+async def rebuild_table(world: World, name: str) -> None:
+    """Rebuild while the members run. That needs consent if events of the group's streams are gone."""
+    group = existing(world, name)
+    only_if(oracle.at_work(world, name))
+    wanted, consumer, _ = oracle.at_work(world, name)[0]
+    events = [event for event in world.model.events.values() if event.stream.startswith(wanted.prefix)]
+    try:
+        await consumer.rebuild(group.clear)
+    except EventsDeleted as error:
+        require(any(e.deleted or e.expired for e in events), f"{name} is not rebuilt: {error}")
+        world.seen["rebuild told of deleted events"] += 1
+        await consumer.rebuild(group.clear, on_deleted="skip")
+    else:
+        require(not any(e.deleted for e in events), f"{name} is rebuilt without a word of deleted events")
 
 
 @step(1, name=tuple(GROUPS))

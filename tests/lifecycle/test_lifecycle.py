@@ -11,11 +11,12 @@ pytestmark = pytest.mark.long
 
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
+    widen_filter('search'); subscribe('several');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     retry_append(0, False); backup(False); import_again(False); pass_time(); pass_time();
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
-    import_undelete(); import_csv();
+    import_undelete(); import_csv(); rebuild_table('ledger');
     break_clock(0, -86400); kill_node(1); scavenge(); fix_clock(); restart_node();
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
