@@ -15,6 +15,8 @@ from collections.abc import Callable
 from hashlib import blake2b
 from itertools import count, repeat
 
+import msgspec
+
 from allsource.cli.event_fields import (
     EVENT_KEYS,
     Fields,
@@ -31,6 +33,7 @@ from allsource.cli.transfer.lines import Stored, deletion_in_line, event_lines_i
 from allsource.node.http.cloudevents.incoming import Mode, cloud_events
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.labels import labels_of
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_stream_id
 
@@ -39,7 +42,7 @@ REMEMBERED_IDS = 100_000
 
 _REQUIRED = ("stream", "type", "data")
 _ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
-_KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *_ORIGIN, "erased"))
+_KEYS = dict.fromkeys(("stream", *EVENT_KEYS, "labels", *_ORIGIN, "erased"))
 _NO_ID = bytes(16)
 _NOT_STORED = {
     "timestamp": "events get the time of the import without --keep-times",
@@ -100,9 +103,11 @@ class EventReader:
             _with_erasure(fields), id_ or self._derived_id(stream, fields), was_stored=in_export
         )
         parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
+        if "labels" in fields:
+            parsed = parsed._replace(labels=_labels(fields))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
-        new = parsed if in_export or id_ is None else self._once(parsed, hash(event))
+        new = parsed if in_export or id_ is None else self._once(parsed, hash((event, frozenset(parsed.labels))))
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new
@@ -121,6 +126,8 @@ class EventReader:
         try:
             for stream in set(lines.streams):
                 check_stream_id(stream)
+            if any(labels_of("labels", labels) != labels for labels in set(lines.labels)):
+                return None
             times = dict.fromkeys(lines.timestamps, 0)
             if self._keep_times:
                 times = {
@@ -137,6 +144,7 @@ class EventReader:
             places,
             map(times.get, lines.timestamps),
             repeat(b""),
+            lines.labels,
             strict=False,
         )
         return list(map(new_tuple, repeat(Stored), rows))
@@ -180,6 +188,8 @@ class EventReader:
         digest = blake2b(self._last_ids.get(stream, _NO_ID), digest_size=16)
         for key in ("stream", "type", "data", "metadata", "version", "timestamp"):
             digest.update(_canonical(fields.get(key, b"null")) + b"\n")
+        if "labels" in fields and (labels := _labels(fields)):
+            digest.update(json.dumps(sorted(labels)).encode())
         raw = bytearray(digest.digest())
         raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
         self._last_ids[stream] = id_ = bytes(raw)
@@ -207,6 +217,22 @@ def _with_erasure(fields: Fields) -> Fields:
     if erased != b"true" or not {fields["data"], fields.get("metadata", b"null")} <= {b"null", b'""'}:
         raise InvalidRequest("erased must be false, or true for an event without data and metadata")
     return {**fields, "data": b'""', "encoding": b'"json+base64"', "metadata": b"null"}
+
+
+def _labels(fields: Fields) -> tuple[str, ...]:
+    """The labels in a JSON array. A cell of a CSV file has that array as text, or is empty."""
+    raw = fields["labels"]
+    text = string_in(fields, "labels").strip() if raw[:1] == b'"' else raw
+    try:
+        given = msgspec.json.decode(text or "null", type=list[str] | None)
+    except ValueError:
+        raise InvalidRequest(
+            f'labels must be an array of strings, such as ["customer:7"], not {shown_json(raw)}'
+        ) from None
+    labels = labels_of("labels", given)
+    if labels and fields.get("erased") == b"true":
+        raise InvalidRequest("an erased event cannot have labels")
+    return labels
 
 
 def _version(fields: Fields) -> int:

@@ -11,7 +11,7 @@ byte if they fit on one line. Anything else is base64-encoded:
     (none)              the embedded JSON value; null or omitted if there is no metadata
     base64              any other bytes
 
-An erased event has `"erased":true` and empty data.
+An event with labels has `"labels":[...]`. An erased event has `"erased":true`, empty data and no labels.
 
 `version`, `position` and `timestamp` record where and when the event was originally stored.
 
@@ -150,6 +150,7 @@ class Stored(NamedTuple):
     """The time to store it with; 0 for the time of the import."""
     copy_id: bytes = b""
     """The id to store it with, if `--undelete` brings it back."""
+    labels: tuple[str, ...] = ()
 
 
 class _Line(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -164,6 +165,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     tag_number: int | UnsetType = UNSET
     type: str = ""
     timestamp: str = ""
+    labels: tuple[str, ...] | UnsetType = UNSET
     erased: bool | UnsetType = UNSET
     data: Raw = Raw()
     encoding: str | UnsetType = UNSET
@@ -178,6 +180,7 @@ class EventLines(NamedTuple):
     versions: list[int]
     timestamps: list[str]
     events: EventBatch
+    labels: list[tuple[str, ...]]
 
 
 _header = msgspec.json.Decoder(Header)
@@ -214,6 +217,7 @@ def lines_of(batch: StoredBatch) -> bytes:
         [number or UNSET for number in batch.tag_numbers],
         batch.types,
         map(times.get, batch.timestamps_us),
+        [labels or UNSET for labels in batch.labels],
         repeat(UNSET),
         map(Raw, batch.data),
         repeat(UNSET),
@@ -298,7 +302,8 @@ def event_lines_in(text: bytes) -> EventLines | None:
     except (ValueError, RecursionError, InvalidRequest):
         return None
     streams, versions = [line.stream for line in lines], [line.version for line in lines]
-    return EventLines(streams, versions, [line.timestamp for line in lines], events)
+    labels = [() if line.labels is UNSET else line.labels for line in lines]
+    return EventLines(streams, versions, [line.timestamp for line in lines], events, labels)
 
 
 def event_key_in(line: bytes) -> tuple[str, int, bytes] | None:

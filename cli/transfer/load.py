@@ -121,13 +121,13 @@ def load(
 
     FILE holds JSON objects, one after the other or in an array, and may be compressed with gzip or zstd.
     `-` is standard input. An object is a CloudEvent whose subject names its stream, or has the keys
-    "stream", "type" and "data", and optionally "metadata" and "id". Unknown keys are an error. For the
-    objects of other programs, name their fields with --stream, --type and --time. A row of a CSV file is
-    read like an object whose keys are the names in the header.
+    "stream", "type" and "data", and optionally "metadata", "id" and "labels". Unknown keys are an error.
+    For the objects of other programs, name their fields with --stream, --type and --time. A row of a CSV
+    file is read like an object whose keys are the names in the header.
 
-    Events keep their ids, types, data, metadata and order, and by default get new timestamps. Exported
-    events keep their versions if their stream was empty. The export's deletions are applied, which needs
-    the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
+    Events keep their ids, types, data, metadata, labels and order, and by default get new timestamps.
+    Exported events keep their versions if their stream was empty. The export's deletions are applied, which
+    needs the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
     grown, run it again.
 
     Events that the cluster has deleted stay deleted, and the import exits with status 1 unless you pass

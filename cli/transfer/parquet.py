@@ -66,6 +66,7 @@ SCHEMA = pa.schema(
         ("position", pa.int64()),
         ("tag", pa.string()),
         ("tag_number", pa.int64()),
+        ("labels", pa.list_(pa.string())),
     ]
 )
 
@@ -120,8 +121,13 @@ class Dataset:
         """The last folder of the newest section, if that is complete and has ended a run."""
         sections = _files_by_section(directory)
         self._number = max(sections, default=0)
+        self._lacks_labels = False
+        """Whether an earlier release wrote the first files. Polars rejects files with different columns,
+        so a new file then gets the column `labels` only if it needs it."""
         if sections:
             self._resume(sections)
+            with _opened(sections[min(sections)][0]) as oldest:
+                self._lacks_labels = "labels" not in oldest.schema_arrow.names
 
     def _resume(self, sections: Mapping[int, list[Path]]) -> None:
         paths = sections[self._number]
@@ -186,6 +192,8 @@ class Dataset:
             folder.mkdir(exist_ok=True)
             fsync_directory(self._directory)
             table = table_of(StoredBatch.of_events(events)) if events else SCHEMA.empty_table()
+            if self._lacks_labels and not any(event.labels for event in events):
+                table = table.drop_columns("labels")
             self._write(table, section, folder / f"part-{section.number:06d}.parquet")
         count = len(self._events)
         self.cursor, self._number, self._last_run = cursor, section.number, ""
@@ -315,6 +323,7 @@ def table_of(batch: StoredBatch) -> pa.Table:
         "position": batch.positions,
         "tag": [tags[stream] for stream in batch.streams],
         "tag_number": [number or None for number in batch.tag_numbers],
+        "labels": batch.labels,
     }
     return pa.Table.from_pydict(columns, schema=SCHEMA)
 

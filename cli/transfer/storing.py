@@ -19,6 +19,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.cli.output import note
@@ -35,11 +36,15 @@ from allsource.client import (
     InvalidRequest,
     NewEvent,
     NotFound,
+    StreamAppend,
     StreamDeleted,
     WrongExpectedVersion,
 )
 from allsource.storage.model.errors import Rejected
+from allsource.storage.model.events import Events
+from allsource.storage.model.expected import Expectation
 from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import is_reserved, partition_of
 from allsource.storage.model.times import as_datetime, rfc3339
 
@@ -262,11 +267,11 @@ class Storing:
         await self._append(events[:half])
         return events[half:]
 
-    def _parts(self, events: Sequence[Stored]) -> list[tuple[str, list[NewEvent], int]]:
+    def _parts(self, events: Sequence[Stored]) -> list[tuple[str, Events, Expectation]]:
         """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
-        parts: list[tuple[str, list[NewEvent], int]] = []
+        parts: list[tuple[str, Events, Expectation]] = []
         places: dict[str, int] = {}
-        for stream, run in groupby(events, key=_stream):
+        for (stream, labels), run in groupby(events, key=attrgetter("stream", "labels")):
             own = list(run)
             before = places[stream] if stream in places else self._before(own[0])
             is_deleted = stream not in places and before == self.deleted.state_of(stream).deleted_at
@@ -276,7 +281,8 @@ class Storing:
                 else incoming.event
                 for incoming in own
             ]
-            parts.append((stream, new, 0 if is_deleted else before))
+            part = (stream, new, 0 if is_deleted else before)
+            parts.append(StreamAppend(*part, labels=labels) if labels else part)
             places[stream] = before + len(own)
         return parts
 
@@ -418,10 +424,6 @@ class Storing:
                 return _Existing(there, head)
 
 
-def _stream(incoming: Stored) -> str:
-    return incoming.stream
-
-
 def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:
     """Split a partition's events into appends, in order. An event whose version does not follow its
     stream's previous one, or that has another time, starts a new append."""
@@ -430,6 +432,8 @@ def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored
     size = 0
     for incoming in events:
         weight = len(incoming.event.data) + len(incoming.event.metadata)
+        if incoming.labels:
+            weight += label_bytes([incoming.labels])
         before = versions.get(incoming.stream)
         if some and (
             len(some) >= APPEND_EVENTS_MAX

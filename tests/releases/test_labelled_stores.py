@@ -1,0 +1,77 @@
+"""Release 0.3 opens a store of this version until that store gets its first label."""
+
+from __future__ import annotations
+
+import pytest
+
+from allsource.storage.model.errors import StorageFault
+from allsource.storage.model.events import NewEvent
+from allsource.storage.repository import open_repository
+from tests.releases.builds import FORMAT_3, build_of
+from tests.storage.postgres_server import PostgresServer
+from tests.support.postgres import sql
+
+pytestmark = pytest.mark.long
+
+APPEND = """
+import asyncio, sys
+from allsource.storage.model.errors import FormatTooNew
+from allsource.storage.model.events import NewEvent
+from allsource.storage.repository import open_repository
+
+async def main():
+    try:
+        async with open_repository(sys.argv[1]) as events:
+            await events.append("s", NewEvent.json("T"))
+            print(len(await events.read_stream("s")))
+    except FormatTooNew as error:
+        print(error.code)
+
+asyncio.run(main())
+"""
+
+
+def released_appends(address: str) -> str:
+    return build_of(FORMAT_3).run("-c", APPEND, address).strip()
+
+
+@pytest.fixture(params=["rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)])
+def address(request: pytest.FixtureRequest, tmp_path) -> str:
+    return f"rocksdb://{tmp_path}" if request.param == "rocksdb" else request.getfixturevalue("own_url")
+
+
+async def test_the_first_label_excludes_release_0_3(address: str) -> None:
+    assert released_appends(address) == "1"
+    async with open_repository(address) as events:
+        await events.append("s", NewEvent.json("T"))
+    assert released_appends(address) == "3"
+    async with open_repository(address) as events:
+        await events.append("s", NewEvent.json("T"), labels=["x"])
+    assert released_appends(address) == "format_too_new"
+    async with open_repository(address) as events:
+        await events.truncate("s", 3)
+    async with open_repository(address) as events:
+        assert [event.labels for event in await events.read_stream("s")] == [(), ("x",)]
+
+
+@pytest.mark.postgres
+async def test_a_role_that_cannot_add_the_tables_of_labels_keeps_working() -> None:
+    with PostgresServer() as server:
+        owner = f"{server.dsn}&schema=old"
+        assert released_appends(owner) == "1"
+        server.psql(
+            "CREATE ROLE guest LOGIN; GRANT USAGE ON SCHEMA old TO guest;"
+            " GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA old TO guest;"
+        )
+        async with open_repository(owner.replace("postgres@", "guest@")) as guest:
+            event = NewEvent.json("T")
+            await guest.append("s", event)
+            assert (await guest.append("s", event)).duplicate
+            with pytest.raises(StorageFault, match="owner"):
+                await guest.append("s", NewEvent.json("T"), labels=["x"])
+            assert len(await guest.read_stream("s")) == 2
+            async with open_repository(owner) as events:
+                await events.append("s", NewEvent.json("T"), labels=["x"])
+            assert (await guest.read_stream("s"))[-1].labels == ("x",)
+            await guest.append("s", NewEvent.json("T"), labels=["y"])
+        assert sql(owner, "SELECT count(*) FROM event_labels") == 2
