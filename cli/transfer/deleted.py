@@ -212,7 +212,12 @@ class DeletedEvents:
         destination = self._destination
         try:
             done = await destination.retrying(
-                destination.client.append, incoming.stream, incoming.event, NEVER_MET, labels=incoming.labels, timeout_s=CALL_S
+                destination.client.append,
+                incoming.stream,
+                incoming.event,
+                NEVER_MET,
+                labels=incoming.labels,
+                timeout_s=CALL_S,
             )
             _, first, last = done.streams[0]
         except EventIdConflict as conflict:

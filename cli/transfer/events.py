@@ -107,7 +107,11 @@ class EventReader:
             parsed = parsed._replace(labels=_labels(fields))
         if "position" not in fields:
             self._check_dropped_keys(fields, record.place)
-        new = parsed if in_export or id_ is None else self._once(parsed, hash((event, frozenset(parsed.labels))))
+        new = (
+            parsed
+            if in_export or id_ is None
+            else self._once(parsed, hash((event, frozenset(parsed.labels))))
+        )
         if new is not None and not in_export and new.version:
             self._check_order(new)
         return new

@@ -1,7 +1,8 @@
 """Removes from the database's files what scavenging has removed from its contents.
 
 A rewritten entry hides its old version, which stays in the write-ahead log, in a table or in a blob file.
-The MANIFEST and RocksDB's LOG hold keys but no values, and log files are not recycled. So a purge:
+The MANIFEST and RocksDB's LOG hold keys but no values, and no key has a label's text. Log files are not
+recycled. So a purge:
 
 1. Flushes every column family, which makes the write-ahead log files obsolete.
 2. Merges the upper levels into the bottom level. That drops every hidden version, and rewrites only the
@@ -102,6 +103,8 @@ class Purge:
             deletes = _property(family, f"num-deletes-{table}")
             values += _property(family, f"num-entries-{table}") - deletes
             tombstones += deletes
+        if self._complete and role == keys.TAGS:  # a tombstone's key can hold the digest of a label
+            return tombstones > 0
         if not many and (self._complete or (role != keys.IDS and tombstones >= TOMBSTONES_MAX)):
             return tombstones > 0
         return tombstones >= max(TOMBSTONES_MIN, WORTHWHILE * values)

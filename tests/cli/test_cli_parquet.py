@@ -113,6 +113,15 @@ def test_the_guide_finds_all_events_of_one_customer(cli, client):
     assert found_by_the_guide() == [("order-1", 1), ("order-0", 2), ("order-2", 2)]
 
 
+def test_labels_are_a_column_of_lists(cli, client):
+    client.append("s", NewEvent.json("T", 0))
+    exported(cli)
+    client.append("s", NewEvent.json("T", 1), labels=["a", "größe"])
+    exported(cli)
+    assert rows("labels") == [([],), (["a", "größe"],)]
+    assert numbers() == [0, 1]
+
+
 def test_no_text_breaks_a_query_or_is_lost(cli, client):
     cut = {
         rb"\ud83d": "\ufffd",
@@ -320,6 +329,10 @@ def test_the_exports_of_release_0_3_are_continued(cli, client):
         client.append("s", NewEvent.json("T", number))
     released()
     assert numbers() == list(range(-1, 5))
+    client.append("s", NewEvent.json("T", 5), labels=["a"])
+    exported(cli)
+    source = "read_parquet('events/*/*.parquet', union_by_name = true)"
+    assert query(f"SELECT data FROM {source} WHERE list_contains(labels, 'a')") == [("5",)]
 
 
 @pytest.mark.parametrize("arguments", [["lines"], ["--format", "parquet", "events"]])

@@ -116,6 +116,23 @@ class DeletionContract:
 
     # -- the three operations
 
+    @pytest.mark.parametrize("removal", ["erase", "truncate"])
+    async def test_a_retry_is_compared_with_the_labels_that_are_left(
+        self, store: Store, removal: str
+    ) -> None:
+        events, gone, partly = store.events, numbers(1, 2), numbers(3, 4)
+        await events.append(A, gone, labels=["x"])
+        await events.append(A, partly, labels=["x"])
+        await (events.erase(A, [1, 2, 3]) if removal == "erase" else events.truncate(A, 4))
+        await store.settle()
+        assert (await events.append(A, partly, labels=["x"])).duplicate
+        with pytest.raises(EventIdConflict):
+            await events.append(A, partly, labels=["y"])
+        if store.stage != "forgotten":
+            assert (await events.append(A, gone, labels=["x"])).duplicate
+        if store.stage == "cleared":
+            assert (await events.append(A, gone, labels=["y"])).duplicate
+
     async def test_a_truncated_stream_begins_later_and_continues(self, store: Store) -> None:
         events = store.events
         await store.fill(A, 1, 2, 2, 3, 2)

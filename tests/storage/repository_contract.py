@@ -35,6 +35,7 @@ from tests.storage.condition_contract import ConditionContract
 from tests.storage.decision_contract import DecisionContract
 from tests.storage.following_contract import FollowingContract
 from tests.storage.label_contract import LabelContract
+from tests.storage.labelling_contract import LabellingContract
 from tests.storage.reading_contract import ReadingContract
 from tests.storage.repository_backend import BEGIN, Clock, RepositoryBackend, new, sharing_a_partition
 from tests.storage.tag_contract import TagContract
@@ -51,6 +52,7 @@ class RepositoryContract(
     FollowingContract,
     CallsContract,
     ClockContract,
+    LabellingContract,
 ):
     """The tests that every repository must pass."""
 

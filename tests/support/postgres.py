@@ -138,7 +138,7 @@ def files_with(server, marker):
     found = set()
     for file in folder.glob("*/*"):
         with suppress(FileNotFoundError):
-            if marker.encode() in file.read_bytes():
+            if (marker if isinstance(marker, bytes) else marker.encode()) in file.read_bytes():
                 found.add(
                     sql(server.dsn, f"SELECT pg_filenode_relation(0, {file.name})::text") or file.name
                 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from base64 import b85encode
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from random import Random
@@ -15,6 +16,7 @@ from allsource.storage.model import scavenge
 from allsource.storage.model.chunks import ZSTD
 from allsource.storage.model.errors import InvalidRequest, NotFound
 from allsource.storage.model.events import BINARY, NewEvent
+from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import InMemoryEventStreamRepository, open_repository
@@ -72,6 +74,30 @@ async def test_no_file_holds_removed_data_after_scavenging(tmp_path, operation, 
         assert [files_with(tmp_path, marker) for marker in markers[:-1]] == [[]] * 4
         assert files_with(tmp_path, kept)
         assert [event.data for event in await events.read_stream("order{1}")] == [kept] * 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reopens", [False, True], ids=["in the write-ahead log", "in tables"])
+@pytest.mark.parametrize("operation", ["erase", "delete"])
+async def test_no_file_holds_a_removed_label_after_scavenging(tmp_path, operation, reopens):
+    """Its digest, which is a key, leaves the tables too. The MANIFEST can name it as a table's bound."""
+    gone, kept = (b85encode(Random(seed).randbytes(24)).decode() for seed in (1, 2))
+    digests = [label_digest(gone, tag) for tag in ("", "1")]
+    events = open_repository(f"rocksdb://{tmp_path}")
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(events)
+        await events.append("customer{1}", numbers(1, 2), labels=[gone, kept])
+        await events.append("order{1}", numbers(1, 1), labels=[kept])
+        if reopens:
+            await stack.aclose()
+            await stack.enter_async_context(events)
+        assert all(files_with(tmp_path, marker) for marker in (gone.encode(), digests[0][4:]))
+        await getattr(events, operation)("customer{1}")
+        await events.scavenge()
+        assert files_with(tmp_path, gone.encode()) == []
+        holders = {name for digest in digests for name in files_with(tmp_path, digest[4:])}
+        assert [name for name in holders if not name.startswith("MANIFEST")] == []
+        assert files_with(tmp_path, kept.encode())
 
 
 @pytest.mark.long

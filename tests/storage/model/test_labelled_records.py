@@ -77,7 +77,7 @@ def test_a_record_with_invalid_labels_is_corrupt(last: object, form: int, flags:
         ("a", (("x" * 129,),)),
         ("a", ((7,),)),
         ("a", (tuple(map(str, range(LABELS_MAX + 1))),)),
-        ("$groups/g", (("x",),)),
+        ("$group/g", (("x",),)),
     ],
 )
 def test_an_append_with_invalid_labels_is_rejected(stream: str, labels: tuple) -> None:

@@ -17,6 +17,7 @@ from allsource.storage.model.append import AppendRequest, append_part
 from allsource.storage.model.entry import EVENTS, make_entry
 from allsource.storage.model.errors import Overloaded, StorageFault
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.postgres import planner_statistics, purging
 from allsource.storage.postgres.driver import connect
@@ -93,6 +94,43 @@ async def test_scavenging_leaves_a_repositorys_erased_data_in_no_file(server, mo
         assert (await events.scavenge()).removed_bytes == 0
     assert files_with(server, erased) == files_with(server, deleted) == set()
     assert "events" in files_with(server, kept)
+
+
+async def test_scavenging_leaves_a_repositorys_removed_labels_in_no_file(server):
+    url, erased, deleted, kept = new_schema(server), *(token_hex(12) for _ in range(3))
+    async with Repository(url) as events:
+        for stream, label in (("erased{t}", erased), ("deleted", deleted), ("kept", kept)):
+            await events.append(stream, registered("x"), labels=[label, kept])
+        sql(url, "ANALYZE events, event_labels")
+        assert {"events", "event_labels", "event_labels_by_tag"} <= files_with(server, erased)
+        await events.erase("erased{t}")
+        await events.delete("deleted")
+        assert sql(url, "SELECT count(*) FROM event_labels") == 3
+        await events.scavenge()
+    assert files_with(server, erased) == files_with(server, deleted) == set()
+    assert {"events", "event_labels"} <= files_with(server, kept)
+
+
+def test_a_purge_leaves_a_nodes_removed_labels_in_no_file(server):
+    url, gone, kept = new_schema(server), token_hex(12), token_hex(12)
+    writer = Writer(open_postgres(url))
+    try:
+        for _ in range(3):
+            writer.write(writer.request(A, 2, labels=(gone,)), writer.request(B, labels=(kept,)))
+        writer.storage.sync()
+        wait_for(url, "SELECT count(*) FROM event_labels", 9)
+        sql(url, "ANALYZE events, event_labels, log, log_labels")
+        assert {"events", "event_labels", "log"} <= files_with(server, gone)
+        assert "log_labels" in files_with(server, label_digest(gone, ""))
+        writer.remove(deletions.truncation(A, 4))
+        writer.remove(deletions.erasure(A))
+        writer.scavenge(NEVER)
+        writer.storage.purge()
+        assert files_with(server, gone) == files_with(server, label_digest(gone, "")) == set()
+        assert {"events", "event_labels", "log"} <= files_with(server, kept)
+        check_lookups(writer.storage)
+    finally:
+        writer.storage.close()
 
 
 async def test_a_repository_deletes_and_purges_behind_a_pooler(server):
