@@ -333,6 +333,7 @@ def test_the_exports_of_release_0_3_are_continued(cli, client):
     exported(cli)
     source = "read_parquet('events/*/*.parquet', union_by_name = true)"
     assert query(f"SELECT data FROM {source} WHERE list_contains(labels, 'a')") == [("5",)]
+    assert pl.scan_parquet("events", extra_columns="ignore").collect().height == 7
 
 
 @pytest.mark.parametrize("arguments", [["lines"], ["--format", "parquet", "events"]])

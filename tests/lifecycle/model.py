@@ -52,6 +52,7 @@ class Stored:
     deleted: bool = False
     expired: bool = False
     """Whether a policy has allowed its deletion, now or earlier."""
+    labels: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.stream} version {self.version}"
@@ -59,6 +60,10 @@ class Stored:
     @property
     def key(self) -> bytes:
         return key_of(self)
+
+    @property
+    def visible_labels(self) -> tuple[str, ...]:
+        return () if self.erased else self.labels
 
     @property
     def place(self) -> tuple[int, int]:

@@ -73,6 +73,12 @@ MUTANTS = {
         " retry_append(0, False)",
         "a true retry of log-1 version 1 is a conflict",
     ),
+    "scavenge-keeps-erased-labels": Mutant(
+        "storage.model.deletions.DeletionState.blanks_all",
+        lambda self, first, last: False,
+        "append('log-1', 1); append('log-2', 1); erase('log-1', 0); erase('log-2', 0); scavenge()",
+        "was removed, and is still in",
+    ),
     "scavenge-overlooks-checkpoints": Mutant(
         "node.replica.scavenger.Scavenger.may_hold_deleted",
         lambda self, copy: False,

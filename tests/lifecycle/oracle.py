@@ -14,6 +14,7 @@ from pathlib import Path
 from allsource.client import EventsDeleted, HandlerFailed, NotFound, StreamDeleted
 from tests.lifecycle.applications import Group, Member
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS
+from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
 
@@ -27,6 +28,7 @@ async def check(world: World) -> None:
 
     async def all_hold() -> None:
         await events_are_readable(world)
+        await labels_are_found(world)
         groups = [world.groups[name] for name in world.model.filters]
         errors = filter(None, await asyncio.gather(*map(group_holds, groups), return_exceptions=True))
         for error in sorted(errors, key=lambda error: isinstance(error, NotYet)):
@@ -64,6 +66,8 @@ async def events_are_readable(world: World) -> None:
             got == wanted,
             f"{name} differs: it has the versions {versions[0]}, and should have {versions[1]}",
         )
+        for event, stored in zip(events, expected, strict=True):
+            require(event.labels == stored.visible_labels, f"{stored} has the labels {event.labels}")
 
 
 async def read(world: World, stream: str) -> tuple[str, int, list]:
@@ -129,6 +133,7 @@ def no_file_holds_removed_data(world: World, files: Mapping[Path, bytes], remove
     if live := next((event for event in kept if not event.expired), None):
         require(any(map(holders, kept)), f"{live} is gone from every file, or the search does not work")
     world.seen["removed event searched for"] += len(removed)
+    no_file_holds_removed_labels(world, files, removed)
 
 
 # -- consumer groups

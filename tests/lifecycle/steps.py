@@ -30,6 +30,7 @@ from allsource.storage.model.times import rfc3339
 from tests.lifecycle import oracle
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TIMEOUT_S, Cluster, files_in
+from tests.lifecycle.labels import labels_for
 from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
 from tests.lifecycle.world import Backup, World, expect, require
 
@@ -84,7 +85,9 @@ def new_event(world: World, event_type: str, event_id: bytes) -> NewEvent:
     return NewEvent(event_type, world.random.randbytes(DATA_BYTES), encoding=BINARY, id=event_id)
 
 
-def note_stored(world: World, stream: str, events: list[NewEvent], result: AppendResult) -> None:
+def note_stored(
+    world: World, stream: str, events: list[NewEvent], result: AppendResult, labels: tuple[str, ...] = ()
+) -> None:
     """Add an acknowledged append to the model."""
     model, now_us = world.model, world.now_us()
     first = model.streams.get(stream, Stream()).version + 1
@@ -93,6 +96,7 @@ def note_stored(world: World, stream: str, events: list[NewEvent], result: Appen
     for n, one in enumerate(events):
         place = result.partition, result.first_position + n
         stored.append(Stored(one.id, stream, first + n, one.type, one.data, *place, now_us, world.step))
+        stored[-1].labels = labels
     model.events |= {event.key: event for event in stored}
     model.streams[stream] = Stream(stored[-1].version)
     model.appends[events[0].id] = [event.key for event in stored]
@@ -104,7 +108,9 @@ async def append(world: World, stream: str, count: int) -> None:
     events = [new_event(world, TYPES[n % 2], world.random.randbytes(16)) for n in range(count)]
     try:
         expected = "no_stream" if known.state == "deleted" else known.version
-        note_stored(world, stream, events, await world.client.append(stream, events, expected))
+        labels = labels_for(events[0].id)
+        result = await world.client.append(stream, events, expected, labels=labels)
+        note_stored(world, stream, events, result, labels)
     except StreamDeleted:
         require(known.state == "closed", f"{stream} rejects appends, but was not deleted forever")
 
@@ -127,7 +133,7 @@ async def retry_append(world: World, which: int, altered: bool) -> None:
         other = TYPES[first.type == TYPES[0]]  # the data cannot be compared once it is scavenged
         events = [new_event(world, other, event.id) for event in original]
     try:
-        result = await world.client.append(first.stream, events)
+        result = await world.client.append(first.stream, events, labels=first.labels)
     except EventIdConflict:
         require(altered, f"a true retry of {first} is a conflict")
         return
@@ -136,7 +142,7 @@ async def retry_append(world: World, which: int, altered: bool) -> None:
     else:
         require(original[-1].deleted, f"the id of {first} is stored twice")
         world.seen["id of a deleted event reused"] += 1
-        note_stored(world, first.stream, events, result)
+        note_stored(world, first.stream, events, result, first.labels)
 
 
 # -- deleting
@@ -635,6 +641,7 @@ async def import_undelete(world: World) -> None:
             world.now_us(),
             world.step,
             event.erased,
+            labels=event.labels,
         )
         model.events[stored.key], model.streams[event.stream] = stored, Stream(version)
     world.cluster.export.unlink()
@@ -653,10 +660,11 @@ async def import_csv(world: World) -> None:
     history = [(world.random.choice(streams), event, first_us + n) for n, event in enumerate(events)]
     rows = [
         f"{stream},{one.type},{UUID(bytes=one.id)},{rfc3339(time_us)},base64,{b64encode(one.data).decode()}"
+        + ',"{}"'.format(json.dumps(labels_for(one.id)).replace('"', '""'))
         for stream, one, time_us in world.random.sample(history, len(history))
     ]
     file = world.directory / "history.csv"
-    file.write_text("\n".join(["stream,type,id,timestamp,encoding,data", *rows]))
+    file.write_text("\n".join(["stream,type,id,timestamp,encoding,data,labels", *rows]))
     for count in (len(rows), 0):
         text = (await world.run("import", file, "--sort")).text
         require(number_before("events? imported", text) == count, f"{count} rows are new: {text}")
@@ -668,6 +676,7 @@ async def import_csv(world: World) -> None:
         require(is_next, f"{stream} version {version} is not the row of {rfc3339(time_us)}")
         place = row.partition, row.position
         stored = Stored(event.id, stream, version, event.type, event.data, *place, time_us, world.step)
+        stored.labels = labels_for(event.id)
         model.events[stored.key], model.streams[stream] = stored, Stream(version)
     await start_members(world, running)
 

@@ -39,7 +39,7 @@ from allsource.storage.model.entry import (
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.packing import pack
-from tests.storage.logs import new_append, part, together
+from tests.storage.logs import labelled, new_append, part, together
 
 SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 ROUNDS = 4000
@@ -73,6 +73,7 @@ def records(random: Random) -> list[bytes]:
         {"kind": EVENTS, "appends": [new_append(("žluť", 2**40, 0, sent(300, 9)))]},
         {"kind": EVENTS, "appends": [new_append(("x{t}", 1, 9, sent(3, 5000)), ("y", 1, 0, sent(2, 40)))]},
         {"kind": EVENTS, "appends": [new_append(("x", 1, 0, sent(2, 900, compress=False)))]},
+        {"kind": EVENTS, "appends": [part("s", 1), labelled(several, "x", "y", "größe")]},
         {"kind": EVENTS, "appends": []},
         {"kind": NOOP},
         {"kind": CONFIG, "payload": Configuration(("a", "b"), ("c",)).encode()},
