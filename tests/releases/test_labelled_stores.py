@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from allsource.storage.model.errors import StorageFault
@@ -35,9 +37,15 @@ def released_appends(address: str) -> str:
     return build_of(FORMAT_3).run("-c", APPEND, address).strip()
 
 
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        yield server
+
+
 @pytest.fixture(params=["rocksdb", pytest.param("postgres", marks=pytest.mark.postgres)])
 def address(request: pytest.FixtureRequest, tmp_path) -> str:
-    return f"rocksdb://{tmp_path}" if request.param == "rocksdb" else request.getfixturevalue("own_url")
+    return f"rocksdb://{tmp_path}" if request.param == "rocksdb" else request.getfixturevalue("server").dsn
 
 
 async def test_the_first_label_excludes_release_0_3(address: str) -> None:
@@ -55,23 +63,22 @@ async def test_the_first_label_excludes_release_0_3(address: str) -> None:
 
 
 @pytest.mark.postgres
-async def test_a_role_that_cannot_add_the_tables_of_labels_keeps_working() -> None:
-    with PostgresServer() as server:
-        owner = f"{server.dsn}&schema=old"
-        assert released_appends(owner) == "1"
-        server.psql(
-            "CREATE ROLE guest LOGIN; GRANT USAGE ON SCHEMA old TO guest;"
-            " GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA old TO guest;"
-        )
-        async with open_repository(owner.replace("postgres@", "guest@")) as guest:
-            event = NewEvent.json("T")
-            await guest.append("s", event)
-            assert (await guest.append("s", event)).duplicate
-            with pytest.raises(StorageFault, match="owner"):
-                await guest.append("s", NewEvent.json("T"), labels=["x"])
-            assert len(await guest.read_stream("s")) == 2
-            async with open_repository(owner) as events:
-                await events.append("s", NewEvent.json("T"), labels=["x"])
-            assert (await guest.read_stream("s"))[-1].labels == ("x",)
-            await guest.append("s", NewEvent.json("T"), labels=["y"])
-        assert sql(owner, "SELECT count(*) FROM event_labels") == 2
+async def test_a_role_that_cannot_add_the_tables_of_labels_keeps_working(server: PostgresServer) -> None:
+    owner = f"{server.dsn}&schema=old"
+    assert released_appends(owner) == "1"
+    server.psql(
+        "CREATE ROLE guest LOGIN; GRANT USAGE ON SCHEMA old TO guest;"
+        " GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA old TO guest;"
+    )
+    async with open_repository(owner.replace("postgres@", "guest@")) as guest:
+        event = NewEvent.json("T")
+        await guest.append("s", event)
+        assert (await guest.append("s", event)).duplicate
+        with pytest.raises(StorageFault, match="owner"):
+            await guest.append("s", NewEvent.json("T"), labels=["x"])
+        assert len(await guest.read_stream("s")) == 2
+        async with open_repository(owner) as events:
+            await events.append("s", NewEvent.json("T"), labels=["x"])
+        assert (await guest.read_stream("s"))[-1].labels == ("x",)
+        await guest.append("s", NewEvent.json("T"), labels=["y"])
+    assert sql(owner, "SELECT count(*) FROM event_labels") == 2

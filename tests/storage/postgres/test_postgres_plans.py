@@ -13,7 +13,7 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.entry import NOOP, Mark, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES
+from allsource.storage.model.index_rows import INDEXES, LABEL_SLICES, SLICES, TAG_SLICES
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
@@ -42,6 +42,7 @@ PAGES = """
 # Long names make the indexes large. Every second event belongs to one long stream.
 NAME = "'m{t}' || repeat('-', 100) || lpad(n::text, 6, '0')"
 LONG = "long{t}"
+DIGEST = b"d" * 100
 GROW_EVENTS = f"""
     INSERT INTO event_streams (stream_id, partition_id, current_version, watermark)
     SELECT {NAME}, {PARTITION}, 1, 1 FROM generate_series(1, {ROWS}) n
@@ -67,7 +68,8 @@ def log_rows(first: int, last: int) -> str:
         SELECT 0, CASE k WHEN 0 THEN {NAME} ELSE '{LONG}' END, CASE k WHEN 0 THEN 1 ELSE n END, 1, n, k, k,
                n, uuid_send(gen_random_uuid()), 't', 2 * n - 1 + k
         FROM {numbers}, generate_series(0, 1) k;
-        INSERT INTO log_marks SELECT 0, {NAME}, n, 0, 1, 1 FROM {numbers}
+        INSERT INTO log_marks SELECT 0, {NAME}, n, 0, 1, 1 FROM {numbers};
+        INSERT INTO log_labels SELECT 0, repeat('d', 100)::bytea, n, 1, n, 0 FROM {numbers}
     """
 
 
@@ -232,13 +234,13 @@ async def test_a_repository_with_deletions(
 async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_indexes, "_ROWS_MAX", 3)
     await connection.execute(log_rows(1, analyzed_at or 0))
-    truncation = Layer()
+    truncation = Layer(has_labels=True)
     truncation.of(0).truncate(ROWS + 1)
     last = make_entry(
         partition=0, index=ROWS + 9, term=1, kind=NOOP, first_position=END - 1, timestamp_us=1
     )
     rewrite = Layer(rewritten_size=1)
-    removed = [[(LONG, ROWS // 3)], [], [], [(name(ROWS // 3), ROWS // 3, 0)]]
+    removed = [[(LONG, ROWS // 3)], [], [], [(name(ROWS // 3), ROWS // 3, 0)], [(DIGEST, ROWS // 3)]]
     rewrite.of(0).rewrite(Rewritten(make_gap(last, ROWS - 2, END - 1), opens_term=False), removed)
 
     def ask(question: Callable[..., Awaitable[Any]], *arguments: Any, **named: Any) -> Any:
@@ -257,6 +259,9 @@ async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pyte
         "slices backward": ask(log_indexes.slices, SLICES, LONG, ROWS // 2, END, False, 3),
         "tag slices": ask(log_indexes.slices, TAG_SLICES, "t", ROWS, END, True, 3),
         "tag slices backward": ask(log_indexes.slices, TAG_SLICES, "t", ROWS, END, False, 3),
+        "label slices": ask(log_indexes.slices, LABEL_SLICES, DIGEST, ROWS // 2, END, True, 3),
+        "label slices backward": ask(log_indexes.slices, LABEL_SLICES, DIGEST, ROWS // 2, END, False, 3),
+        "label slices of none": ask(log_indexes.slices, LABEL_SLICES, b"c", 1, END, True, 3),
         "tag head": ask(log_indexes.tag_head, "t", END),
         "tag head of none": ask(log_indexes.tag_head, "u", END),
         "mark": ask(log_indexes.mark, name(1), END),
@@ -264,12 +269,13 @@ async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pyte
         "prefix": ask(log_indexes.streams, "long", "", END, 1000),
         "prefix of none": ask(log_indexes.streams, "a", "", END, 1000),
         "page of streams": ask(log_indexes.streams, "m", name(ROWS // 2), END, 3),
-        **{f"rows {i}": ask(log_indexes.rows, i, END, None) for i in (SLICES, IDS, TAG_SLICES, MARKS)},
+        **{f"rows {i}": ask(log_indexes.rows, i, END, None) for i in INDEXES},
         "rewrite": lambda: log_tables.write(connection, 0, rewrite, {0: 0}),
         "truncation": lambda: log_tables.write(connection, 0, truncation, {0: 0}),
     }
     grow = log_rows((analyzed_at or 0) + 1, ROWS)
-    await check(connection, operations, grow, "log, log_parts, log_marks", analyze=analyzed_at is not None)
+    tables = "log, log_parts, log_marks, log_labels"
+    await check(connection, operations, grow, tables, analyze=analyzed_at is not None)
 
 
 async def test_a_prefix_ends_where_its_names_end(postgres_url: str) -> None:
