@@ -54,6 +54,14 @@ class RecentEntries:
         """The cached entry, or None."""
         return self._recent[partition, index]
 
+    def rewritten(self, entry: Entry) -> Entry | None:
+        """What scavenging has made of an entry since it was cached, or None if its appends are unchanged or
+        gone. Raises `Corrupt`."""
+        if not self._store.has_deletions:
+            return None
+        (stored,) = self._store.entries_at(entry.partition, [entry.index])
+        return stored if stored.appends and stored != entry else None
+
     def at(self, partition: int, indexes: Sequence[int], *, in_passing: bool = False) -> list[Entry]:
         """The committed entries at these indexes, in the order given. Raises `Corrupt`.
 

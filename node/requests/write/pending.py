@@ -334,6 +334,10 @@ class Responder:
                 history = history_at(self._replica.lineage(context.partition), place.index)
                 stored = entry.stored(place.ordinal, history)
                 answer = result_of_retry(request, stored, entry.content(place.ordinal))
+                if isinstance(answer, AllsourceError) and (newer := self._entries.rewritten(entry)):
+                    # A conflict with what scavenging has removed would let a caller guess it.
+                    stored = newer.stored(place.ordinal, history)
+                    answer = result_of_retry(request, stored, newer.content(place.ordinal))
             except Corrupt as error:
                 self._driver.quarantine(context.partition, error)
                 self._lose([context])
