@@ -36,6 +36,7 @@ from allsource.cluster.consensus.quorum import stored_by_majority
 from allsource.cluster.consensus.reads import ReadRounds
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionState
+from tests.simulation.conditions import CONDITION_MUTANTS
 from tests.simulation.deletion_mutants import DELETION_MUTANTS
 from tests.simulation.disaster_mutants import DISASTER_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
@@ -453,6 +454,10 @@ MUTANTS: dict[str, Mutant] = {
     },
     **{
         name: Mutant(what, broken=broken, theme="ordered") for name, (what, broken) in ORDER_MUTANTS.items()
+    },
+    **{
+        name: Mutant(what, broken=broken, theme="conditions")
+        for name, (what, broken) in CONDITION_MUTANTS.items()
     },
     **{
         name: Mutant(what, broken=broken, theme="disasters")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from allsource.storage.interface import INDEX_MAX, Refusal
@@ -74,6 +75,15 @@ class NodeLog:
     ) -> list[TagSlice]:
         found = self._node.disk.index[partition].tag_slices.get(tag, [])
         return _wanted(found, from_number, forward)[:slices_max]
+
+    def label_slices(
+        self, partition: int, label: str, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        disk = self._node.disk
+        rows = _wanted(disk.index[partition].tag_slices.get(tag, []), from_number, forward)
+        entries = disk.view[partition].entries
+        labelled = (row for row in rows if label in entries[row.index - 1].parts[row.part].labels)
+        return list(islice(labelled, slices_max))
 
     def load(self, partition: int) -> PartitionState:
         return self._node.disk.load(partition)

@@ -172,6 +172,8 @@ class Plan:
     """The number of writers whose causes ordered readers must deliver first (real node code only)."""
     wall_errors_us: tuple[int, ...] = ()
     """How far each node's wall clock is ahead of the true time."""
+    conditional_writers: int = 0
+    """The number of writers with random conditions (real node code only)."""
     founders: int = 0
     """How many nodes found the cluster; the others may join it (`operator`). 0: all nodes are permanent
     members, and there is no cluster map."""

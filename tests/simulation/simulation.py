@@ -24,6 +24,7 @@ from tests.simulation.availability import Availability
 from tests.simulation.causes import CausalLoad
 from tests.simulation.checkers import Evidence, judge
 from tests.simulation.clients import Client
+from tests.simulation.conditions import ConditionalWriters
 from tests.simulation.disasters import continue_after
 from tests.simulation.disk import Index
 from tests.simulation.faults import Faults
@@ -112,6 +113,7 @@ class Simulation:
             if plan.reacting_writers and follows
             else None
         )
+        self.conditional = ConditionalWriters(self.world, plan, self.nodes, self.history, self.invariants)
         self.scavengers = [Scavenger(node) for node in self.nodes] if plan.load.deletions else []
         self.operator = Operator(self.world, plan, self.nodes, self.invariants) if plan.founders else None
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
@@ -162,6 +164,7 @@ class Simulation:
             mock.patch.object(lanes_module, "GROUP_APPENDS_MAX", self.plan.group_max),
             mock.patch.object(scavenge_module, "STEP_BYTES", STEP_BYTES),
             in_virtual_time(self.plan.seed),
+            self.conditional.running(),
         ):
             try:
                 self._run()
@@ -411,6 +414,7 @@ class Simulation:
                 "an ordered subscriber gets everything", lambda: not load.missing(), late=5 * STUCK_US
             )
             load.end()
+        self._wait("every condition is decided", self.conditional.are_done, SETTLED_SUSPICIONS)
         self._wait("all replicas are equal", self._replicas_agree)
         if self.scavengers:
             self._demand_that_data_is_removed()
@@ -602,6 +606,8 @@ class Simulation:
             for partition in node.hosted:
                 if node.disk.index[partition] != Index(node.disk.view[partition].entries):
                     raise Violation("indexes are a replay of the log", f"{node.name}/{partition}")
+        if self.plan.conditional_writers:
+            self.conditional.judge()
         complaints = judge(Evidence(self.history, logs, replicas))
         if complaints:
             raise Violation(complaints[0].partition(":")[0], "\n  ".join(complaints[:10]))

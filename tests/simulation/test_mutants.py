@@ -16,6 +16,7 @@ pytestmark = pytest.mark.long
 
 SEEDS_MAX = 200
 FIRST = {
+    "condition-stale-labels": 4,
     "deletion-no-window": 8,
     "names-of-survivors": 15,
     "names-recovered": 14,

@@ -99,7 +99,14 @@ def _trace(seed: int) -> list[str]:
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    "options", [(), ("--theme", "consumed"), ("--theme", "absences"), ("--theme", "ordered")]
+    "options",
+    [
+        (),
+        ("--theme", "consumed"),
+        ("--theme", "absences"),
+        ("--theme", "ordered"),
+        ("--theme", "conditions"),
+    ],
 )
 def test_a_schedule_does_not_depend_on_how_python_hashes(options: tuple[str, ...]) -> None:
     """Strings hash differently in every process, so this detects code that iterates over a set."""

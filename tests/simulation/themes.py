@@ -23,6 +23,7 @@ from tests.simulation.plan import (
     NetworkPlan,
     Plan,
 )
+from tests.support.conditional_writers import WRITERS
 
 
 def _mixed(plan: Plan, random: Random) -> Plan:
@@ -286,6 +287,16 @@ def _grouped(plan: Plan, random: Random) -> Plan:
 def _node_grouped(plan: Plan, random: Random) -> Plan:
     """Like `_grouped`, with the real request code."""
     return replace(_grouped(plan, random), real_node=True)
+
+
+def _conditions(plan: Plan, random: Random) -> Plan:
+    """Like `_node_grouped`, with writers whose conditions race. They write more bytes a second than a
+    throttled follower could catch up with."""
+    plan = _node_grouped(plan, random)
+    consensus = replace(plan.consensus, catch_up_bytes_per_s=32 << 20)
+    return replace(
+        plan, conditional_writers=WRITERS, consensus=consensus, load=replace(plan.load, clients=1)
+    )
 
 
 def _restarts(plan: Plan, random: Random) -> Plan:
@@ -590,6 +601,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "shell": (0.5, _shell),
     "node_code": (0, _node_code),
     "node_grouped": (0, _node_grouped),
+    "conditions": (0, _conditions),
     "slow_disks": (0, _slow_disks),
     "queues": (0, _queues),
     "idle": (0, _idle),

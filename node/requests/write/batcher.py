@@ -47,7 +47,6 @@ from allsource.storage.model.errors import (
     NoMajority,
     Overloaded,
     QueueFull,
-    TooLarge,
     Unavailable,
 )
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
@@ -516,8 +515,8 @@ def _too_late(context: RequestContext, wait_us: int) -> QueueFull:
     )
 
 
-def _too_far_behind(checked_to: int) -> TooLarge:
-    return TooLarge(
+def _too_far_behind(checked_to: int) -> Overloaded:
+    return Overloaded(
         f"the condition was checked only up to event {checked_to} in half of the append's timeout; nothing"
         " was written. Pass the last_number of a read as its after, give each Match a label, or raise the"
         " timeout",

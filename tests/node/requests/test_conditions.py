@@ -13,7 +13,7 @@ from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.append import AppendRequest, deletion_request, partition_of_append, settles
 from allsource.storage.model.deletions import deletion
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import ConditionFailed, InvalidRequest, TooLarge, WrongExpectedVersion
+from allsource.storage.model.errors import ConditionFailed, InvalidRequest, Overloaded, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.packing import new_tuple
@@ -182,7 +182,7 @@ def test_a_search_that_would_outlast_its_timeout_is_rejected(long_tag: WritePath
     long_tag.turn()
     long_tag.now = 501
     long_tag.settle()
-    assert isinstance(answers[0], TooLarge)
+    assert isinstance(answers[0], Overloaded)
     assert 0 < answers[0].details["checked_to"] < 200
     assert len(long_tag.core.log) == 200
 
