@@ -45,6 +45,7 @@ _SECTIONS = {
         "read": "basic:read",
         "find": "find:find",
         "streams": "streams:streams",
+        "timers": "timers:timers",
         "tail": "transfer.tail:tail",
         "groups": "groups:groups",
         "export": "transfer.export:export",

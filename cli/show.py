@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Mapping
+from uuid import UUID
 
-from allsource.storage.model.events import BINARY, Event
+from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.json_text import in_ascii, is_json, one_line
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.printable import printable
+from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import rfc3339
 
 
@@ -37,11 +40,19 @@ def tag_line(event: Event) -> str:
     return _line(f"{event.tag_number}\t{printable(event.stream)}\t{event.version}", event)
 
 
-def _line(begin: str, event: Event) -> str:
+def timer_line(timer: PendingTimer) -> str:
+    """Stream, name, due time, type and data, tab-separated."""
+    begin = printable(timer.stream), printable(timer.name), rfc3339(timer.due_us)
+    return "\t".join((*begin, printable(timer.event.type), _data(timer.event)))
+
+
+def _data(event: Event | NewEvent) -> str:
     text = _text(event.data, binary=event.encoding == BINARY)
-    data = printable(text) if text is not None else f"base64:{base64.b64encode(event.data).decode()}"
-    if event.erased:
-        data = "(erased)"
+    return printable(text) if text is not None else f"base64:{base64.b64encode(event.data).decode()}"
+
+
+def _line(begin: str, event: Event) -> str:
+    data = "(erased)" if event.erased else _data(event)
     labels = [printable(json.dumps(event.labels, ensure_ascii=False))] if event.labels else []
     return "\t".join((begin, rfc3339(event.timestamp_us), printable(event.type), data, *labels))
 
@@ -60,6 +71,22 @@ def event_json(event: Event) -> str:
         **({"labels": event.labels} if event.labels else {}),
         **({"erased": True} if event.erased else {}),
     }
+    return _json_object(fields, event)
+
+
+def timer_json(timer: PendingTimer) -> str:
+    """The timer as one line of JSON."""
+    fields = {
+        "stream": timer.stream,
+        "name": timer.name,
+        "due": rfc3339(timer.due_us),
+        "labels": timer.labels,
+    }
+    event = _json_object({"id": str(UUID(bytes=timer.event.id)), "type": timer.event.type}, timer.event)
+    return f'{json.dumps(fields)[:-1]}, "event": {event}}}'
+
+
+def _json_object(fields: Mapping[str, object], event: Event | NewEvent) -> str:
     members = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in fields.items()]
     members += _json_members("data", "encoding", event.data, binary=event.encoding == BINARY)
     members += _json_members("metadata", "metadata_encoding", event.metadata, binary=False)

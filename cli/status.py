@@ -95,6 +95,13 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         say(f"CLOCK: {warning}")
     for line in _retention_notes(view):
         say(f"RETENTION: {line}")
+    if (timers := status.timers) is not None and timers.pending:
+        late = (
+            f", {timers.overdue:,} OVERDUE by up to {timers.late_ms / 1000:,.0f} s"
+            if timers.overdue
+            else ""
+        )
+        say(f"timers in the replicas of {status.node}: {timers.pending:,} pending{late}")
     echo_table("", NODE_COLUMNS, node_rows(status))
     if ownerless := status.ownerless():
         say(

@@ -32,6 +32,7 @@ from allsource.cluster.membership.status import (
     NodeView,
     PartitionView,
     RetentionHold,
+    TimerCounts,
 )
 from allsource.config.durability import guarantee_of
 from allsource.config.listening import exposure_of, transition_of
@@ -203,6 +204,7 @@ class NodeStatus:
             clock_warnings=tuple(member.clock_watch.warnings()) if member is not None else (),
             retention_holds=tuple(RetentionHold(**hold._asdict()) for hold in holds),
             suspended_policies=self._suspended_policies(),
+            timers=member.timers.counts() if member is not None else TimerCounts(),
             replication_factor=newest.replication_factor,
             map_version=newest.version,
             has_deletions=self._storage.has_deletions,
@@ -420,6 +422,11 @@ class NodeStatus:
             yield "group_members", members, name
             yield "group_events_behind", lag, name
         yield "retention_suspended", member is not None and member.retention.stored.suspended
+        timers = member.timers.counts() if member is not None else TimerCounts()
+        yield "timers_pending", timers.pending
+        yield "timers_overdue", timers.overdue
+        yield "timers_late_seconds", timers.late_ms / 1000
+        yield "timers_fired", member.timers.fired if member is not None else 0
         clocks = member.clock_watch.metrics if member is not None else ClockMetrics()
         yield "clock_offset_seconds", clocks.offset_s
         yield "clock_step_seconds", clocks.step_s

@@ -57,7 +57,7 @@ PAGES = {
         "[tags and marks](../../guides/tags-and-marks.md) and [retention](../../operating/retention.md).",
         """NewEvent Event EventBatch StoredBatch StreamAppend AppendResult AppendedStream StreamEvents
         PartitionEvents TagEvents StreamInfo PartitionStats Mark MarkState Match Condition Timer
-        LabelErasure RetentionPolicy""",
+        PendingTimer LabelErasure RetentionPolicy""",
     ),
     "subscriptions": Page(
         "subscriptions and consumer groups",

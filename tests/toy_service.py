@@ -27,12 +27,14 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
     Result,
     StatsPage,
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
     parse_token,
 )
 from allsource.storage.model.answers import StreamInfo
@@ -70,6 +72,8 @@ class ToyStore:
                 return self.read_mark(request)
             case ListStreams():
                 return self.list_streams(request)
+            case ReadTimers():
+                return TimersPage(request.partition, 0, (), "")
             case FindEventId():
                 return PartitionPage(request.partition, 0, 0, False, ())
             case FindEvents():

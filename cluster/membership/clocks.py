@@ -79,6 +79,11 @@ class ClusterClock:
             if now - reading.heard_us <= FRESH_US
         }
 
+    def lag(self, wall_us: int, now: int) -> int:
+        """How far `time` is behind the median, or 0. A timer's delay must not count from before that."""
+        difference = self.difference(wall_us, now)
+        return -difference if -DIFFERENCE_MAX_US <= difference < 0 else 0
+
     def time(self, wall_us: int, now: int) -> int:
         """The timestamp for new events: this node's time, or the median if the two are too far apart."""
         difference = self.difference(wall_us, now)

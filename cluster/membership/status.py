@@ -111,6 +111,16 @@ class RetentionHold(Status, frozen=True, kw_only=True):
     ] = 0
 
 
+class TimerCounts(Status, frozen=True, kw_only=True):
+    """The timers in the responding node's replicas."""
+
+    pending: _Count = 0
+    overdue: Annotated[
+        _Count, Meta(description="Due for over a second. In a long backlog, only the first are counted.")
+    ] = 0
+    late_ms: Annotated[_Count, Meta(description="For how long the first overdue timer has waited.")] = 0
+
+
 class ClusterView(Status, frozen=True, kw_only=True):
     """Nodes, partitions and durability, as the responding node sees them."""
 
@@ -137,6 +147,9 @@ class ClusterView(Status, frozen=True, kw_only=True):
     suspended_policies: Annotated[
         list[dict[str, Any]] | None,
         Meta(description="The retention policies, while a restore has suspended them."),
+    ] = None
+    timers: Annotated[
+        TimerCounts | None, Meta(description="Null for a user without the role `ops` or `admin`.")
     ] = None
     replication_factor: int = 0
     map_version: int = 0

@@ -52,12 +52,14 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
     Result,
     StatsPage,
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Rejected, UpgradeRequired
 from allsource.storage.model.packing import Natural
@@ -92,6 +94,7 @@ class Op(IntEnum):
     READ_LAG = 13
     FIND_EVENT_ID = 14
     FIND_EVENTS = 15
+    READ_TIMERS = 16
 
 
 def _layout(op: Op, cls: Any, required: int, head: dict[str, Any]) -> Layout:
@@ -129,6 +132,7 @@ REQUESTS = (
     _request(Op.READ_LAG, ReadLag, required=8),
     _request(Op.FIND_EVENT_ID, FindEventId, required=5),
     _request(Op.FIND_EVENTS, FindEvents, required=12),
+    _request(Op.READ_TIMERS, ReadTimers, required=6),
 )
 """All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
@@ -146,6 +150,7 @@ RESULTS = (
     _result(Op.PING, Pong, required=0),
     _result(Op.READ_LAG, Lag, required=4),
     _result(Op.FIND_EVENTS, FoundPage, required=8),
+    _result(Op.READ_TIMERS, TimersPage, required=4),
 )
 
 LAYOUTS = {layout.cls: layout for layout in (*REQUESTS, *RESULTS)}

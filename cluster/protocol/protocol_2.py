@@ -127,6 +127,8 @@ class DiallerAdapter:
             raise self._too_old(f"import the deletions of stream {deletion.stream!r}")
         if request.labels:
             raise self._too_old("store labels")
+        if request.timers or request.cancelled_timers or request.firing is not None:
+            raise self._too_old("keep timers")
         if request.condition is not None or request.checks:
             raise self._too_old("check conditions, or streams that an append does not write")
         request = request._replace(after_us=0)

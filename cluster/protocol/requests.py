@@ -44,6 +44,8 @@ from allsource.storage.model.pages import of_types as of_types
 from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
 from allsource.storage.model.prefixes import Prefixes
+from allsource.storage.model.timer_records import StoredTimer, listed
+from allsource.storage.model.timers import PendingTimer
 
 Run = ChunkSlice
 """The released name."""
@@ -157,7 +159,24 @@ class FindEventId(NamedTuple):
     token: str = ""
 
 
-LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag | FindEventId | FindEvents
+class ReadTimers(NamedTuple):
+    """List the pending timers of one `stream`, or else a page of those of the partition.
+
+    `after` is the `next_after` of the previous page. With `by_time`, the streams are ordered by the time at
+    which they are due, and one whose timers change meanwhile may be missed or repeated. `at_position` asks
+    for the timers as they were when the partition ended with that position.
+    """
+
+    partition: Natural
+    stream: str = ""
+    after: str = ""
+    by_time: bool = False
+    local: bool = False
+    token: str = ""
+    at_position: Natural | None = None
+
+
+LogRead = PageRead | ReadMark | ListStreams | ReadStats | ReadLag | FindEventId | FindEvents | ReadTimers
 """The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | GroupHeartbeat
 
@@ -245,6 +264,20 @@ class StreamsPage(NamedTuple):
         return [info.beginning_at(first_versions.get(info.stream, 1)) for info in self.streams]
 
 
+class TimersPage(NamedTuple):
+    """Streams with their pending timers, as of the partition's position `last_position`. `next_after` is as
+    in `StreamsPage`."""
+
+    partition: Natural
+    last_position: Natural
+    streams: _Rows[tuple[str, _Rows[StoredTimer]]]
+    next_after: str
+
+    def timers(self) -> list[PendingTimer]:
+        """The timers of all its streams."""
+        return [timer for stream, timers in self.streams for timer in listed(stream, timers)]
+
+
 class StatsPage(NamedTuple):
     """Statistics over one page of a partition's streams; the caller combines the pages. All are 0 for a
     page without streams."""
@@ -315,6 +348,7 @@ Result = (
     | MarkState
     | StreamsPage
     | StatsPage
+    | TimersPage
     | Lag
     | MemberShare
     | ClusterView

@@ -170,4 +170,5 @@ def _of_request(request: Request) -> tuple[int, int]:
     """Events and bytes that a request appends."""
     if not isinstance(request, AppendRequest):
         return 0, 0
-    return sum([chunk.count for part in request.parts for chunk in part.chunks]), request.data_bytes()
+    events = sum([chunk.count for part in request.parts for chunk in part.chunks]) + len(request.timers)
+    return events, request.data_bytes()

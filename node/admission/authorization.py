@@ -1,6 +1,7 @@
 """Decides whether a user may make a request, for both APIs.
 
 A grant of the required role must cover everything that the request touches. An append touches its streams,
+including those of its timers,
 their tags and its marks, and reads the streams of its checks and the tag of its condition. A read
 touches its stream, its tag, or all streams with its prefix. A deletion touches the stream that it names.
 Nothing is looked up, so a denial does not reveal what exists.
@@ -30,6 +31,7 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
 )
 from allsource.node.admission.grants import Rights, Role
@@ -102,16 +104,26 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
                 return MissingGrant("append", "the system stream", stream)
             if not rights.consume.covers(group):
                 return MissingGrant("consume", "group", group)
-        elif not rights.append_streams.covers(stream):
-            return MissingGrant("append", "stream", stream)
-        elif "{" in stream and (tag := tag_of(stream)) and not rights.append_tags.covers(tag):
-            return MissingGrant("append", "tag", tag)
+        elif (lack := _append_to(rights, stream)) is not None:
+            return lack
+    if request.timers or request.cancelled_timers:
+        for stream in request.timer_streams():
+            if (lack := _append_to(rights, stream)) is not None:
+                return lack
     for mark in request.marks:
         if not rights.consume.covers(owner := owner_of_mark(mark.name)):
             return MissingGrant("consume", "mark or group", owner)
     if (request.checks or request.condition is not None) and (lack := _expectations(rights, request)):
         return lack
     return _own_time(rights, request)
+
+
+def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
+    if not rights.append_streams.covers(stream):
+        return MissingGrant("append", "stream", stream)
+    if "{" in stream and (tag := tag_of(stream)) and not rights.append_tags.covers(tag):
+        return MissingGrant("append", "tag", tag)
+    return None
 
 
 def _expectations(rights: Rights, request: AppendRequest) -> MissingGrant | None:
@@ -146,7 +158,7 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
         return MissingGrant("delete", "stream", stream)
     if (lack := _own_time(rights, request)) is not None:
         return lack
-    if command != command.as_recorded():  # it can create the stream, or take versions and tag numbers
+    if command.skip_to or command.deleted_at:  # it can create the stream, or take versions and tag numbers
         return _append(rights, AppendRequest((request.parts[0]._replace(stream=stream),)))
     return None
 
@@ -219,6 +231,13 @@ def _read_all_own(rights: Rights, prefix: str) -> MissingGrant | None:
     )
 
 
+def _read_timers(rights: Rights, request: ReadTimers) -> MissingGrant | None:
+    """`redaction` removes the streams that the user may not read from a page of the partition."""
+    if request.stream:
+        return _read_stream(rights, ReadStream(request.stream))
+    return None if "read" in rights.roles else MissingGrant("read")
+
+
 def _read_stats(rights: Rights, request: ReadStats) -> MissingGrant | None:
     return (
         None
@@ -280,6 +299,7 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     ListStreams: _read_all,
     ReadStats: _read_stats,
     ReadLag: _read_lag,
+    ReadTimers: _read_timers,
     FindEventId: _read_anything,
     FindEvents: _find,
     DescribeCluster: _allow_any_user,

@@ -228,7 +228,9 @@ def _audit_deletion(audit: Audit, who: str, address: str, command: Deletion, res
     if command.expected == NEVER_MET and result == WrongExpectedVersion.code:
         return
     fields: dict[str, object] = {"operation": command.operation, "stream": command.stream}
-    if command.operation == "truncate":
+    if command.timer_labels:
+        fields["timers"] = "by label"  # the labels are to be erased
+    elif command.operation == "truncate":
         fields["before"] = command.before
     elif command.operation == "delete":
         fields["forever"] = command.forever

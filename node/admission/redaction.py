@@ -23,10 +23,12 @@ from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadPartition,
     ReadStream,
+    ReadTimers,
     Request,
     Result,
     StreamPage,
     StreamsPage,
+    TimersPage,
 )
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.grants import Rights
@@ -46,6 +48,7 @@ _INSTRUMENTS: dict[str, Any] = {
     "insecure_calls": None,
     "retention_holds": [],
     "suspended_policies": None,
+    "timers": None,
 }
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 
@@ -60,6 +63,8 @@ def redacting(user: User, request: Request, reply: Reply) -> Reply:
         return lambda outcome: reply(_readable_records(user.rights, outcome))
     if type(request) is FindEventId and not user.is_superuser:
         return lambda outcome: reply(_readable_events(user, outcome))
+    if type(request) is ReadTimers and not user.is_superuser:
+        return lambda outcome: reply(_readable_timers(user.rights, outcome))
     if type(request) not in _REDACTED or user.is_superuser or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
@@ -110,6 +115,12 @@ def _readable_events(user: User, outcome: Result | AllsourceError) -> Result | A
         if _may_read(user.rights, piece.stream) or refusal(user, ReadStream(piece.stream)) is None
     ]
     return outcome._replace(slices=tuple(slices))
+
+
+def _readable_timers(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:
+    if not isinstance(outcome, TimersPage):
+        return outcome
+    return outcome._replace(streams=tuple(row for row in outcome.streams if _may_read(rights, row[0])))
 
 
 def _may_read(rights: Rights, stream: str) -> bool:

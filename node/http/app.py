@@ -52,6 +52,7 @@ from allsource.node.http.scavenge import ScavengeRoutes
 from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
+from allsource.node.http.timers import TimerRoutes
 from allsource.node.http.writes import WriteRoutes
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
@@ -150,6 +151,7 @@ def make_app(
         IdRoutes(*shared),
         LabelRoutes(*shared),
         LogRoutes(*shared),
+        TimerRoutes(*shared),
         subscriptions,
         GroupRoutes(*shared),
         RetentionRoutes(*shared, audit, retention, peers),

@@ -44,7 +44,7 @@ from allsource.node.http.shapes import (
     StreamList,
 )
 from allsource.storage.model.answers import StreamInfo
-from allsource.storage.model.events import BINARY, Event
+from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.finding import matching_events, seen_up_to
 from allsource.storage.model.json_text import is_json
 from allsource.storage.model.pages import Page
@@ -215,10 +215,10 @@ def mark(state: MarkState) -> MarkFacts:
     }
 
 
-def event_json(event: Event) -> bytes:
-    """One event as JSON. Valid JSON data is embedded exactly as written."""
+def payload_json(event: Event | NewEvent) -> bytes:
+    """The JSON members for an event's data and metadata. Valid JSON is embedded exactly as written."""
     extra = b""
-    if event.erased:
+    if isinstance(event, Event) and event.erased:
         data, extra = b"null", b',"erased":true'
     elif event.encoding == BINARY or not is_json(event.data):
         data, extra = _base64(event.data), b',"encoding":"base64"'
@@ -229,8 +229,12 @@ def event_json(event: Event) -> bytes:
         metadata = event.metadata
     elif event.metadata:
         metadata, extra = _base64(event.metadata), extra + b',"metadata_encoding":"base64"'
-    if event.labels:
-        extra += f',"labels":[{",".join(map(_quote, event.labels))}]'.encode()
+    return b'"data":%b,"metadata":%b%b' % (data, metadata, extra)
+
+
+def event_json(event: Event) -> bytes:
+    """One event as JSON."""
+    labels = f',"labels":[{",".join(map(_quote, event.labels))}]'.encode() if event.labels else b""
     tag = ""
     if event.tag_number:
         tag = f'"tag":{_quote(tag_of(event.stream))},"tag_number":{event.tag_number},'
@@ -239,7 +243,7 @@ def event_json(event: Event) -> bytes:
         f'"partition":{event.partition},"position":{event.position},{tag}"type":{_quote(event.type)},'
         f'"timestamp":"{rfc3339(event.timestamp_us)}"'
     )
-    return b'%b,"data":%b,"metadata":%b%b}' % (head.encode(), data, metadata, extra)
+    return b"%b,%b%b}" % (head.encode(), payload_json(event), labels)
 
 
 def _base64(raw: bytes) -> bytes:

@@ -19,6 +19,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
 )
 from allsource.config.schema import Limits
 from allsource.node.admission.pipeline import Admission, PortService, UserAdmission
@@ -36,7 +37,16 @@ EVENT_ENVELOPE_BYTES = 300
 Page = StreamPage | PartitionPage | TagPage | FoundPage
 
 _R = TypeVar(
-    "_R", AppendResult, StreamPage, PartitionPage, TagPage, FoundPage, MarkState, StreamsPage, ClusterView
+    "_R",
+    AppendResult,
+    StreamPage,
+    PartitionPage,
+    TagPage,
+    FoundPage,
+    MarkState,
+    StreamsPage,
+    TimersPage,
+    ClusterView,
 )
 
 

@@ -72,6 +72,7 @@ _REASONS = tuple(
         errors.WrongExpectedVersion,
         errors.WrongExpectedTag,
         errors.ConditionFailed,
+        errors.TimerFired,
         errors.MarkRefused,
         errors.EventIdConflict,
         errors.NotFound,
@@ -187,6 +188,12 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     "retention_held_by_parked_events": Gauge(
         "Those of the held events that are parked, or follow a parked event.", _GROUP
     ),
+    "timers_pending": Gauge("Timers in this node's replicas that have not fired."),
+    "timers_overdue": Gauge(
+        "Those that have been due for over a second; in a long backlog, only the first."
+    ),
+    "timers_late_seconds": Gauge("For how long the first overdue timer has waited; 0 if there is none."),
+    "timers_fired": Counter("Timers that this node fired as a leader."),
     "peer_state": Gauge("1 for the current state of each peer, as this node sees it.", ("peer", "state")),
     "clock_offset_seconds": Gauge(
         "How far this node's clock is ahead of the median of the nodes' clocks; negative if it is behind."

@@ -33,6 +33,7 @@ from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Poller
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
+from allsource.node.replica.timers import Timers
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import FaultLog
 from allsource.node.requests.queue import LockFreeEventQueue
@@ -203,6 +204,18 @@ def build_member(context: ReplicaContext) -> ServingNode:
         timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
         log=log,
     )
+    timers = Timers(
+        storage,
+        driver.replica,
+        core.groups,
+        service.submit,
+        settings.limits,
+        quarantine=driver.quarantine,
+        steady_us=clocks.steady,
+        earliest_us=lambda: _earliest_us(cluster_clock, clocks, len(reconciler.map.members)),
+        timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
+        log=log,
+    )
     activity = ActivityRecorder(
         driver.replica,
         context.instruments,
@@ -230,6 +243,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
                 reconciler.poll,
                 controller.poll,
                 retention.poll,
+                timers.poll,
                 activity.tick,
                 lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
             ),
@@ -262,6 +276,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
             log=log,
         ),
         retention=retention,
+        timers=timers,
         leadership_log=LeadershipLog(log.info, context.loop.call_later),
         activity=activity,
         cluster_clock=cluster_clock,
@@ -273,7 +288,8 @@ def build_member(context: ReplicaContext) -> ServingNode:
 
 
 def _earliest_us(cluster_clock: ClusterClock, clocks: Clocks, members: int) -> int:
-    """The time by which events expire, or 0 while this node has peers and knows only its own clock."""
+    """The time by which events expire and timers fire, or 0 while this node has peers and knows only its
+    own clock."""
     return clocks.wall() if members == 1 else cluster_clock.earliest(clocks.wall(), clocks.steady())
 
 
@@ -354,6 +370,7 @@ def _build_requests(
         retry=wait_queue.retry,
         now_us=clocks.steady,
         wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
+        clock_lag_us=lambda: cluster_clock.lag(clocks.wall(), clocks.steady()),
         scheduler=context.time_slices(ANSWERS_US),
         on_fault=faults.met,
         control=settings.partitions,

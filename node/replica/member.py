@@ -28,6 +28,7 @@ from allsource.node.replica.exit import end_for_broken_state, end_for_failed_syn
 from allsource.node.replica.monitors import ClockWatch, PeerWatch, Poller
 from allsource.node.replica.scavenger import Scavenger
 from allsource.node.replica.scrub import Scrub
+from allsource.node.replica.timers import Timers
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
@@ -65,6 +66,7 @@ class ServingNode:
         poller: Poller,
         scrub: Scrub,
         retention: Retention,
+        timers: Timers,
         scavenger: Scavenger,
         leadership_log: LeadershipLog,
         activity: ActivityRecorder,
@@ -92,6 +94,7 @@ class ServingNode:
         self._poller = poller
         self.scrub = scrub
         self.retention = retention
+        self.timers = timers
         self.scavenger = scavenger
         self._leadership_log = leadership_log
         self.activity = activity
@@ -138,6 +141,7 @@ class ServingNode:
         self._poller.stop()
         self.scrub.stop()
         self.retention.stop()
+        self.timers.stop()
         self.scavenger.stop()
         self.controller.stop()
         self.service.close()

@@ -229,6 +229,8 @@ class RequestContext:
                 self.size += MARK_BYTES * len(request.marks)
             if request.checks:
                 self.size += MARK_BYTES * len(request.checks)
+            if request.timers or request.cancelled_timers:
+                self.size += 2 * MARK_BYTES * (len(request.timers) + len(request.cancelled_timers))
             if request.condition is not None:
                 for labels, types in request.condition.query:
                     self.size += sum([len(name) + TYPE_BYTES for name in labels + types])

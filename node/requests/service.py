@@ -43,6 +43,7 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
     parse_token,
 )
@@ -218,6 +219,11 @@ class Service:
         partition = partition_of_append(request, self._partition_count)
         if request.labels and (too_early := self.format_4_refusal("labels")) is not None:
             raise too_early
+        has_timers = bool(request.timers or request.cancelled_timers)
+        if has_timers and (too_early := self.format_4_refusal("timers")) is not None:
+            raise too_early
+        if request.firing is not None and not is_trusted:
+            raise InvalidRequest("only a node can fire timers")
         if stream := system_stream_of(request):
             if partition == self._partition_count and not is_trusted:
                 check_own_stream(stream)
@@ -399,7 +405,11 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
         check_prefix_fields(request.prefix, request.prefixes)
     if isinstance(request, ListStreams):
         check_beginning(request.prefix, "prefix")
-    if isinstance(request, ListStreams | ReadStats):
+    if isinstance(request, ReadTimers) and request.stream:
+        check_stream_id(request.stream)
+        if request.partition != partition_of(request.stream, partition_count):
+            raise InvalidRequest(f"stream {request.stream!r} is not in partition {request.partition}")
+    if isinstance(request, ListStreams | ReadStats | ReadTimers):
         check_beginning(request.after, "after")
     listed = partitions_of(request.prefix if isinstance(request, ListStreams) else "", partition_count)
     if request.partition not in listed:

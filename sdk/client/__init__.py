@@ -67,6 +67,7 @@ from allsource.storage.model.errors import (
     Rejected,
     ShuttingDown,
     StreamDeleted,
+    TimerFired,
     TimestampAhead,
     TooLarge,
     Unavailable,
@@ -79,7 +80,7 @@ from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.notices import Notice
 from allsource.storage.model.retention import RetentionPolicy
-from allsource.storage.model.timers import Timer
+from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions.group_records import GroupFailure
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import Batch, Subscription
@@ -130,6 +131,7 @@ __all__ = [
     "PartitionEvents",
     "PartitionLost",
     "PartitionStats",
+    "PendingTimer",
     "PostgresTable",
     "QueueFull",
     "Rejected",
@@ -144,6 +146,7 @@ __all__ = [
     "Subscription",
     "TagEvents",
     "Timer",
+    "TimerFired",
     "TimestampAhead",
     "TooLarge",
     "Unavailable",

@@ -359,6 +359,8 @@ class BlockingClient(Blocking):
 
     stream = iterating(Client.stream)
     find = iterating(Client.find)
+    timers = blocking(Client.timers)
+    scan_timers = iterating(Client.scan_timers)
     scan = iterating(Client.scan)
     scan_pages = iterating(Client.scan_pages, batch=1)
 

@@ -35,12 +35,14 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
     Result,
     StatsPage,
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
 )
 from allsource.storage.model.append import settles
 from allsource.storage.model.backoff import backoff_s
@@ -73,6 +75,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
     ListStreams: StreamsPage,
     ReadStats: StatsPage,
     ReadLag: Lag,
+    ReadTimers: TimersPage,
     FindEventId: PartitionPage,
     DescribeCluster: ClusterView,
     Ping: Pong,

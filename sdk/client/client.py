@@ -64,7 +64,9 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadRequest,
     ReadStats,
+    ReadTimers,
     StreamPage,
+    TimersPage,
 )
 from allsource.config import compat
 from allsource.storage.concurrency.forwarding import constructor
@@ -86,7 +88,7 @@ from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag, partitions_of
-from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.prefixes import Prefix, prefix_of
 from allsource.storage.model.queries import Consistency
 from allsource.storage.model.retention import (
     RESUMED,
@@ -97,7 +99,7 @@ from allsource.storage.model.retention import (
     policy_chunks,
 )
 from allsource.storage.model.subscriptions import Types, selection_of
-from allsource.storage.model.timers import Timer
+from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import OrderedScan, subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
@@ -267,7 +269,7 @@ class Client:
 
         The events get the `labels`. The append raises `ConditionFailed` if an event under the stream's
         `{tag}` meets the `Condition` in `fail_if`. It also sets the stream's `timers`, and cancels those
-        that `cancel_timers` names.
+        that `cancel_timers` names. If one of those has fired, it raises `TimerFired`.
 
         Appends are idempotent: repeating one with the same event ids returns the first result with
         `duplicate` set. Raises `Rejected` or `OutcomeUnknown`.
@@ -464,6 +466,8 @@ class Client:
             return append_each_once(request, send, compress=self._compress)
         request = with_after(request, self._clock.seen_us)
         size = _REQUEST_BYTES + (label_bytes(request.labels) if request.labels else 0)
+        for timer in request.timers:
+            size += len(timer.chunks[0].data) + _REQUEST_BYTES
         for part in request.parts:
             for chunk in part.chunks:
                 size += len(chunk.data) + _REQUEST_BYTES
@@ -754,6 +758,33 @@ class Client:
         queries.streams_read(partition, prefix, after, size, count)
         partitions = partitions_of(prefix, count) if partition is None else [partition]
         return await paging.list_streams(send, ListStreams(0, prefix, after, size, local), partitions)
+
+    async def timers(
+        self,
+        stream: str,
+        *,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> list[PendingTimer]:
+        """Return the stream's pending timers, the earliest first. The stream need not have events.
+        `consistency` and `token` are as in `read_stream`."""
+        read = queries.stream_info_read(stream, consistency, token)
+        partition = partition_of(stream, self._open_dispatcher().map.partitions)
+        request = ReadTimers(partition, stream, local=read.local, token=read.token)
+        return (await self._fetch(request, TimersPage, timeout_s)).timers()
+
+    def scan_timers(self, *, prefix: str | Iterable[str] = "") -> AsyncGenerator[PendingTimer, None]:
+        """Iterate over the pending timers of all streams with the `prefix` that the user may read. The
+        streams come in no particular order. A timer that is set or fires meanwhile may be included."""
+        return self._scan_timers(prefix_of(prefix))
+
+    async def _scan_timers(self, prefix: Prefix) -> AsyncGenerator[PendingTimer, None]:
+        for partition in range(self._open_dispatcher().map.partitions):
+            async for page in paging.timer_pages(self._send, ReadTimers(partition)):
+                for timer in page.timers():
+                    if timer.stream.startswith(prefix):
+                        yield timer
 
     async def partition_stats(
         self,

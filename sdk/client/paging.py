@@ -28,7 +28,15 @@ from allsource.client.unpacking import (
 )
 from allsource.client.unpacking import events_of as unpacked_events
 from allsource.cluster.protocol.listing import MergedStreams
-from allsource.cluster.protocol.requests import ListStreams, ReadRequest, ReadStats, StatsPage, StreamsPage
+from allsource.cluster.protocol.requests import (
+    ListStreams,
+    ReadRequest,
+    ReadStats,
+    ReadTimers,
+    StatsPage,
+    StreamsPage,
+    TimersPage,
+)
 from allsource.cluster.protocol.subscriptions import deleted_at
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import NotFound, overtaken
@@ -283,3 +291,15 @@ def abandon(calls: Iterable[Call]) -> None:
     for call in calls:
         if not call.future.cancel() and not call.future.cancelled():
             call.future.exception()
+
+
+async def timer_pages(send: Send, first: ReadTimers) -> AsyncGenerator[TimersPage, None]:
+    """The pages of a partition's pending timers."""
+    while True:
+        page: TimersPage = await (await send(first)).future
+        yield page
+        if not page.next_after:
+            return
+        if page.next_after <= first.after:
+            raise UnreadableAnswer("a node answered with a page of timers that does not advance")
+        first = first._replace(after=page.next_after)

@@ -55,6 +55,7 @@ from allsource.storage.model.partition import EntityId
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
 from allsource.storage.model.subscriptions import Selection, Span
+from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions.ordered import OrderedScan, Read
 from allsource.storage.subscriptions.subscription import Feed
 
@@ -281,6 +282,15 @@ class ClusterRepository(EventStreamRepository):
             return [span_of(page, unpacking.wanted_of(page, call), first, Selection())]
 
         return read_span
+
+    async def _timers(self, stream: str) -> list[PendingTimer]:
+        options = _OPTIONS.get()
+        return await self._link.timers(
+            stream, consistency=options.consistency, token=options.token, timeout_s=options.timeout_s()
+        )
+
+    def _all_timers(self) -> AsyncIterator[PendingTimer]:
+        return self._link.scan_timers()
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
         options = _OPTIONS.get()

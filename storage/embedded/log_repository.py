@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -33,6 +33,7 @@ from allsource.storage.embedded.scavenging import (
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
+from allsource.storage.model import timer_records
 from allsource.storage.model.answers import (
     AppendResult,
     PartitionStats,
@@ -43,6 +44,7 @@ from allsource.storage.model.append import (
     DuplicateIds,
     ExpectationFailed,
     decide,
+    may_change_timers,
     result_of,
     result_of_retry,
 )
@@ -95,11 +97,15 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.timed_append import with_timers
+from allsource.storage.model.timer_records import StreamTimers
+from allsource.storage.model.timers import Firing, PendingTimer
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
+from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, timer_page, timers_at
 
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 _PAGE = 1000
@@ -134,6 +140,9 @@ class LogRepository(EventStreamRepository):
         """The position after the last synced event of each partition."""
         self._reader: LogReader
         self._scavenging: LogScavenging
+        self._queues: dict[int, TimerQueue] = {}
+        self._next_due_us: dict[int, int] = {}
+        """By partition, when its queue of timers must be read next."""
 
     async def __aenter__(self) -> Self:
         if self._is_entered:  # reopening would lose the events of an in-memory store
@@ -156,6 +165,9 @@ class LogRepository(EventStreamRepository):
             ScavengedStore(lambda: self._still(storage), self._durable_end, self._remove)
         )
         self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
+        self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
+        self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_labels else {}
+        self._firing.open(is_needed=storage.has_labels)
         return self
 
     async def __aexit__(
@@ -167,7 +179,7 @@ class LogRepository(EventStreamRepository):
         if storage is not None and self._process == os.getpid():  # a child must not close its parent's
             try:
                 try:
-                    await self._scavenger.close()
+                    await self._stop_background_work()
                 finally:
                     await self._sync.close()
             finally:  # even if this task is cancelled, or the storage would stay locked
@@ -191,6 +203,13 @@ class LogRepository(EventStreamRepository):
             await asyncio.sleep(0)
             self._still(storage)
             decision = decide(request, checked, log, checked_to=decision.checked_to)
+        timestamp_us, newest_us = 0, self._end(partition).last_timestamp_us
+        if isinstance(decision, NewAppend):
+            given_us, after_us = request.timestamp_us, request.after_us
+            timestamp_us = time_of_append(partition, given_us, newest_us, self._now_us(), after_us)
+        if may_change_timers(request):
+            decision = with_timers(request, decision, log, timestamp_us)
+            assert not isinstance(decision, Unfinished)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decision:
             case DuplicateIds((index, ordinal)):
@@ -206,11 +225,11 @@ class LogRepository(EventStreamRepository):
             case decided:
                 if (refusal := storage.pressure()) and refusal.applies_to(request):
                     raise refusal.as_error(partition)
-                entry = self._write(partition, decided, request)
+                entry = self._write(partition, decided, timestamp_us)
         await self._wait_until_durable(partition, entry.index)
         return result_of(entry.stored(0), duplicate=False)
 
-    def _write(self, partition: int, append: NewAppend, request: AppendRequest) -> Entry:
+    def _write(self, partition: int, append: NewAppend, timestamp_us: int) -> Entry:
         end = self._end(partition)
         term = max(end.last_term, _TERM)
         entry = make_entry(
@@ -219,14 +238,15 @@ class LogRepository(EventStreamRepository):
             term=term,
             kind=EVENTS,
             first_position=end.next_position,
-            timestamp_us=time_of_append(
-                partition, request.timestamp_us, end.last_timestamp_us, self._now_us(), request.after_us
-            ),
+            timestamp_us=timestamp_us,
             appends=[append],
         )
         self._storage.write([PartitionWrite(partition, HardState(term, "", entry.index), None, [entry])])
         end.last_index, end.next_position = entry.index, entry.next_position
         end.last_timestamp_us = entry.timestamp_us
+        if append.append.timers:
+            self._next_due_us[partition] = 0
+            self._firing.wake()
         return entry
 
     async def _wait_until_durable(self, partition: int, index: int) -> None:
@@ -245,6 +265,46 @@ class LogRepository(EventStreamRepository):
             end = self._ends[partition] = self._storage.load(partition)
             self._durable[partition], self._durable_positions[partition] = end.last_index, end.next_position
         return end
+
+    # -- timers
+
+    async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
+        """A firing is decided on the whole log, so it does no harm that the end may not be durable yet."""
+        for partition in [each for each, next_us in self._next_due_us.items() if next_us <= now_us]:
+            end, queue = self._end(partition), self._queues[partition]
+            self._next_due_us[partition], page = NEVER, QueuePage([], "")
+            try:
+                while end.last_index:
+                    page = queue.page(end.last_index, now_us, page.next_after)
+                    yield page
+                    if not page.next_after:
+                        break
+            except BaseException:  # the round is repeated
+                self._next_due_us[partition] = 0
+                raise
+            self._next_due_us[partition] = min(self._next_due_us[partition], page.next_us)
+            if start_us := queue.start_to_store():
+                await self._fire(AppendRequest((), partition=partition, firing=Firing(start_us)))
+        yield QueuePage([], "", min(self._next_due_us.values(), default=NEVER))
+
+    async def _timers(self, stream: str) -> list[PendingTimer]:
+        partition = self._holder_of(stream)
+        timers, place = timers_at(self._storage, partition, stream)
+        self._end(partition)
+        await self._wait_until_durable(partition, place.index)
+        return timer_records.listed(stream, timers.pending)
+
+    async def _all_timers(self) -> AsyncIterator[PendingTimer]:
+        storage = self._storage
+        for partition in range(storage.partition_count):
+            after = None
+            while after != "":
+                streams, after = timer_page(self._still(storage), partition, NUMBER_MAX, after or "")
+                await self._durable_end(partition)
+                for timers in streams:
+                    for timer in timer_records.listed(timers.stream, timers.pending):
+                        yield timer
+                await asyncio.sleep(0)
 
     # -- scavenging
 
@@ -475,6 +535,9 @@ class _WrittenLog:
 
     def mark(self, name: str) -> MarkAt | None:
         return self._storage.mark(self._partition, name)
+
+    def timers(self, stream: str) -> tuple[StreamTimers, Place]:
+        return timers_at(self._storage, self._partition, stream)
 
     def head(self, stream: str) -> tuple[int, int]:
         return head_of(self._storage, self._partition, stream)

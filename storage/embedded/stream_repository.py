@@ -33,6 +33,7 @@ from typing import Any, ClassVar, Self
 from allsource.config import compat
 from allsource.config.schema import Limits
 from allsource.storage.embedded import paging
+from allsource.storage.embedded.firing import TimerFiring
 from allsource.storage.embedded.scavenging import (
     DEDUPLICATION_WINDOW_S,
     Run,
@@ -83,7 +84,7 @@ from allsource.storage.model.partition import (
     check_name,
     partition_of_tag,
 )
-from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.prefixes import Prefix, prefix_of
 from allsource.storage.model.queries import Consistency, StreamsRead, checked_partition, page_size
 from allsource.storage.model.retention import (
     Policies,
@@ -94,7 +95,8 @@ from allsource.storage.model.retention import (
 )
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import EventSource, Types, selection_of
-from allsource.storage.model.timers import Timer
+from allsource.storage.model.timers import PendingTimer, Timer
+from allsource.storage.reading.timers import QueuePage
 from allsource.storage.subscriptions import searches
 from allsource.storage.subscriptions.ordered import Read, merged_events, subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
@@ -151,6 +153,8 @@ class EventStreamRepository(ABC):
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
         )
         """A backend that scavenges opens and closes it together with the store."""
+        self._firing = TimerFiring(self._due_timers, self._fire, lambda: self._clock_us())
+        """Likewise for a backend that fires timers."""
 
     @abstractmethod
     async def __aenter__(self) -> Self:
@@ -438,6 +442,53 @@ class EventStreamRepository(ABC):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         """Apply the outcome of `model.append.decide` for a validated request."""
+
+    # -- timers
+
+    async def timers(
+        self,
+        stream: str,
+        *,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> list[PendingTimer]:
+        """Return the stream's pending timers, the earliest first. The stream need not have events."""
+        self._check_token(token, self._partition_of(queries.stream_info_read(stream, consistency, token)))
+        async with self._call(timeout_s, consistency, token):
+            return await self._timers(str.__str__(stream))
+
+    def scan_timers(self, *, prefix: str | Iterable[str] = "") -> AsyncGenerator[PendingTimer, None]:
+        """Iterate over the pending timers of all streams with the `prefix`; see `Client.scan_timers`."""
+        wanted = prefix_of(prefix)
+
+        async def matching() -> AsyncGenerator[PendingTimer, None]:
+            async for timer in self._all_timers():
+                if timer.stream.startswith(wanted):
+                    yield timer
+
+        return matching()
+
+    async def _timers(self, stream: str) -> list[PendingTimer]:
+        raise NotImplementedError
+
+    def _all_timers(self) -> AsyncIterator[PendingTimer]:
+        raise NotImplementedError
+
+    def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
+        """Yield the streams whose timers are due."""
+        raise NotImplementedError
+
+    async def _fire(self, request: AppendRequest) -> None:
+        partition = partition_of_append(request, self.partition_count)
+        await self._append(partition, request, check_append(request, _OWN_LIMITS))
+        self._appends.notify()
+
+    async def _stop_background_work(self) -> None:
+        try:
+            await self._firing.close()
+        finally:
+            await self._scavenger.close()
 
     # -- deleting
 

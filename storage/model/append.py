@@ -15,6 +15,8 @@ The order of the checks is part of the contract (RULES.md rule 27):
 4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
    appears more than once, its parts apply in sequence.
 
+`timed_append` then decides what the append does to timers.
+
 A deletion is an append to a deletion stream (`deletions`). Its step 3 concerns the stream that it removes
 events from.
 
@@ -106,7 +108,8 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
-from allsource.storage.model.timers import TIMERS_MAX, CancelTimer, SetTimer
+from allsource.storage.model.timer_records import TimerLog
+from allsource.storage.model.timers import TIMERS_MAX, CancelTimer, Firing, SetTimer, check_timers
 
 SKIPPED_TYPE = "$Skipped"
 """See `skipped_versions`."""
@@ -118,6 +121,7 @@ STREAMS_MAX = 1024
 
 _OptionalTime = Natural | None
 _OptionalCondition = Condition | None
+_OptionalFiring = Firing | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
 
@@ -171,14 +175,29 @@ class AppendRequest(NamedTuple):
     checks: Annotated[tuple[StreamCheck, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
     timers: Annotated[tuple[SetTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
     cancelled_timers: Annotated[tuple[CancelTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
+    firing: _OptionalFiring = None
 
     def data_bytes(self) -> int:
-        """The size of its events and labels on the wire, in bytes."""
+        """The size of its events, labels and timers on the wire, in bytes."""
         size = label_bytes(self.labels) if self.labels else 0
         for part in self.parts:
             for chunk in part.chunks:
                 size += len(chunk.data)
+        for timer in self.timers:
+            size += size_of(timer.chunks) + len(timer.name) + label_bytes((timer.labels,))
         return size
+
+    def timer_streams(self) -> list[str]:
+        """The streams whose timers it sets or cancels, sorted."""
+        streams = {timer.stream for timer in self.timers}
+        return sorted(streams.union([each.stream for each in self.cancelled_timers]))
+
+
+def may_change_timers(request: AppendRequest) -> bool:
+    """Whether its decision needs `timed_append.with_timers`."""
+    if request.timers or request.cancelled_timers or request.firing is not None:
+        return True
+    return len(request.parts) == 1 and request.parts[0].stream.startswith(DELETIONS)
 
 
 class AppendLimits(Protocol):
@@ -194,7 +213,7 @@ class AppendLimits(Protocol):
     def event_bytes_max(self) -> int: ...
 
 
-class DecisionLog(Protocol):
+class DecisionLog(TimerLog, Protocol):
     """The view of one partition's log that `decide` needs."""
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
@@ -292,6 +311,8 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
     """The one partition of an append's streams; raises `InvalidRequest` if there are several, or none."""
     if request.checks:
         return _partition_with_checks(request, partition_count)
+    if request.timers or request.cancelled_timers:
+        return _partition_with_timers(request, partition_count)
     parts = request.parts
     if not parts:
         return _partition_of_marks(request, partition_count)
@@ -340,6 +361,18 @@ def _partition_with_checks(request: AppendRequest, partition_count: int) -> int:
     return partition
 
 
+def _partition_with_timers(request: AppendRequest, partition_count: int) -> int:
+    for part in request.parts:
+        if part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM:
+            raise InvalidRequest(f"an append to {part.stream!r} cannot have timers")
+    if request.timestamp_us is not None and not request.parts:
+        raise InvalidRequest("an append without events cannot have a timestamp")
+    # The streams of the timers must share the partition as if they got events.
+    others = set(request.timer_streams()).difference([part.stream for part in request.parts])
+    parts = request.parts + tuple([AppendPart(stream, ANY, ()) for stream in sorted(others)])
+    return partition_of_append(AppendRequest(parts, partition=request.partition), partition_count)
+
+
 def _check_deletion(request: AppendRequest, partition_count: int) -> None:
     command, stream = deletion_in(request), request.parts[0].stream
     if command is None:
@@ -349,7 +382,7 @@ def _check_deletion(request: AppendRequest, partition_count: int) -> None:
 
 
 def _partition_of_marks(request: AppendRequest, partition_count: int) -> int:
-    if not request.marks:
+    if not request.marks and request.firing is None:
         raise InvalidRequest("an append needs at least one stream")
     if request.timestamp_us is not None:
         raise InvalidRequest("an append that only moves marks cannot have a timestamp")
@@ -446,7 +479,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
     if request.condition is not None:
         check_condition(request.condition, [part.stream for part in request.parts])
     if request.timers or request.cancelled_timers:
-        raise InvalidRequest("this version has no timers")
+        check_timers(request.timers, request.cancelled_timers, limits.event_bytes_max)
 
 
 def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:
@@ -637,12 +670,19 @@ def _decide_deletion(
     state = applied(command, log.deletion(stream), abs(version))
     if isinstance(state, InvalidRequest):
         return ExpectationFailed(state, index)
+    return deletion_record(records, chunks, command, state, log)
+
+
+def deletion_record(
+    records: str, chunks: Sequence[Chunk], command: Deletion, state: DeletionState, log: DecisionLog
+) -> NewAppend:
+    """The record of an accepted deletion that leaves its stream in this state."""
     event_id, event_type, _, _, _ = unpack_chunks(chunks)[0]
     data = command.as_recorded().encode()
     stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
     number = log.head(records)[0] + 1
     part = Part(records, number, 1, event_id, 0, (event_type,), chunk_heads(stored))
-    return NewAppend(Append((part,), (Mark(mark_name(stream), number, 0),)), (stored[0].data,))
+    return NewAppend(Append((part,), (Mark(mark_name(command.stream), number, 0),)), (stored[0].data,))
 
 
 def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend]:

@@ -10,6 +10,8 @@
     │   │   └── HistoryChanged    a cursor or token is of another store, or of events that were lost
     │   ├── WrongExpectedVersion  another writer appended first; read and decide again
     │   ├── WrongExpectedTag      another writer appended under the tag first; read and decide again
+    │   ├── ConditionFailed       an event matches the append's condition; read and decide again
+    │   ├── TimerFired            a timer that the append cancels has fired; read and decide again
     │   ├── MarkRefused           the mark is at or past the position, or has a higher generation
     │   ├── EventIdConflict       these event ids are already stored with different content
     │   ├── MapChanged            the cluster map changed concurrently; read it and retry

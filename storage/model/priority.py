@@ -17,15 +17,17 @@ class Priority(IntEnum):
     """How long an append is accepted while a disk fills up. The lowest is rejected first."""
 
     EVENTS = 0
-    """The events of applications."""
+    """The events and timers of applications."""
     BOOKKEEPING = 1
-    """Marks without events, the streams of consumer groups, and audit records."""
+    """Marks and cancellations without events, the streams of consumer groups, and audit records."""
     MEMBERSHIP = 2
     """Versions of the cluster map, deletions and retention policies. Each can end the shortage."""
 
 
 def priority_of(request: AppendRequest) -> Priority:
     """The priority of an append: the lowest of its streams."""
+    if request.timers:
+        return Priority.EVENTS
     return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)
 
 

@@ -35,7 +35,7 @@ from allsource.storage.model.entry import Append, Mark, NewAppend, Place, TimedA
 from allsource.storage.model.errors import Corrupt, NotFound, Rejected, TimerFired, TooLarge
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.packing import new_tuple, pack
+from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
 from allsource.storage.model.timers import (
     TIMER_BYTES_MAX,
@@ -59,11 +59,11 @@ _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
 
 
-class StoredTimer(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A pending timer in a record."""
+class StoredTimer(NamedTuple):
+    """A pending timer, in a record and on the wire."""
 
     name: str
-    due_us: int
+    due_us: Natural
     event: PackedEvent
     labels: tuple[str, ...]
 
@@ -82,12 +82,13 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     requests: tuple[bytes, ...] = ()
     """The keys of the appends without events that changed the timers, oldest first."""
 
-    def listed(self) -> list[PendingTimer]:
-        """The pending timers, as callers get them."""
-        return [
-            PendingTimer(self.stream, each.name, each.due_us, new_tuple(NewEvent, each.event), each.labels)
-            for each in self.pending
-        ]
+
+def listed(stream: str, timers: Iterable[StoredTimer]) -> list[PendingTimer]:
+    """A stream's timers as callers get them."""
+    return [
+        PendingTimer(stream, name, due_us, new_tuple(NewEvent, event), labels)
+        for name, due_us, event, labels in timers
+    ]
 
 
 class TimerLog(Protocol):

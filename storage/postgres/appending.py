@@ -31,6 +31,7 @@ from allsource.storage.model.append import (
     ExpectationFailed,
     decide,
     deletion_in,
+    may_change_timers,
     result_of,
     result_of_retry,
 )
@@ -44,8 +45,10 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import DELETIONS, tag_of
+from allsource.storage.model.timed_append import timed_streams, with_timers
+from allsource.storage.model.timer_records import NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
-from allsource.storage.postgres import deleting
+from allsource.storage.postgres import deleting, timers
 from allsource.storage.postgres.failures import driver
 from allsource.storage.postgres.migrate import HAS_LABEL_TABLES
 from allsource.storage.postgres.searching import search
@@ -94,6 +97,10 @@ class _Log:
     """For the streams that are deleted, or that the append deletes from."""
     match: Matched | Unfinished | None = None
     """The result of a step of the condition's search."""
+    timer_records: dict[str, tuple[StreamTimers, Place]] = field(default_factory=dict)
+
+    def timers(self, stream: str) -> tuple[StreamTimers, Place]:
+        return self.timer_records.get(stream) or (StreamTimers(stream), NOWHERE)
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return self.known
@@ -141,7 +148,7 @@ class Appending:
             usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
             usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
             usual = usual and self.request.timestamp_us is None and not self.request.labels
-            usual = usual and not self.request.checks
+            usual = usual and not self.request.checks and not may_change_timers(self.request)
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)
@@ -200,11 +207,17 @@ class Appending:
         condition = self.request.condition
         if condition is not None and condition.after < log.tags[tag_of(self.request.parts[0].stream)]:
             log = replace(log, match=await self._search(connection))
-        match decide(self.request, self.checked, log):
+        decision = decide(self.request, self.checked, log)
+        newest_us, given_us, after_us = timestamp_us, self.request.timestamp_us, self.request.after_us
+        if isinstance(decision, NewAppend):
+            timestamp_us = time_of_append(self.partition, given_us, newest_us, self.clock_us(), after_us)
+        if may_change_timers(self.request):
+            decision = with_timers(self.request, decision, log, timestamp_us)
+        match decision:
             case Unfinished():
                 raise LongSearch
             case DuplicateIds(place):
-                stored, content = await self._stored(connection, place.index, timestamp_us)
+                stored, content = await self._stored(connection, place.index, newest_us)
                 is_deleted = bool(content) and not any(content)
                 if is_deleted and await deleting.forget_append(
                     connection, self.partition, place.index, self.window_start_us
@@ -217,16 +230,14 @@ class Appending:
             case ExpectationFailed(error):
                 raise error
             case NewAppend() as decided:
-                given_us, after_us = self.request.timestamp_us, self.request.after_us
-                timestamp_us = time_of_append(
-                    self.partition, given_us, timestamp_us, self.clock_us(), after_us
-                )
                 new = StoredAppend(self.partition, 0, position + 1, decided.append.parts, timestamp_us)
                 if command is not None:
                     await self._delete(connection, command, log, timestamp_us)
                 elif log.records:
                     await connection.execute(_REOPEN)
                 await self._write(connection, decided, new.first_position, timestamp_us)
+                if decided.append.timers:
+                    await timers.store(connection, decided.append.timers, timestamp_us, new.first_position)
                 return result_of(new, duplicate=False)
 
     async def _delete(self, connection: Any, command: Deletion, log: _Log, timestamp_us: int) -> None:
@@ -243,6 +254,7 @@ class Appending:
         ids = [UUID(bytes=part.first_id) for part in self.checked]
         tags = list({tag for stream in streams if "{" in stream and (tag := tag_of(stream))})
         streams += [check.stream for check in self.request.checks]
+        streams += self.request.timer_streams()
         names = [mark.name for mark in self.request.marks]
         position, timestamp_us, versions, known, numbers, *marks = await connection.fetchrow(
             _LOOK, self.partition, streams, ids, tags, names
@@ -257,6 +269,10 @@ class Appending:
             _marks(names, *marks) if names else {},
             dict(zip(asked, records, strict=True)),
         )
+        if may_change_timers(self.request) and (
+            command is None or await timers.may_exist(connection, command)
+        ):
+            log.timer_records.update(await timers.records_of(connection.fetch, timed_streams(self.request)))
         return log, position, timestamp_us
 
     async def _write(self, connection: Any, new: NewAppend, position: int, timestamp_us: int) -> None:

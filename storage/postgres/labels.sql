@@ -1,11 +1,11 @@
--- Labels. This is no migration, because older releases work beside these objects until the first label raises
+-- Labels and timers. This is no migration, because older releases work beside these objects until their first use raises
 -- `store.log_format` (migrate.py). It rewrites no table, so its duration does not depend on their size.
 
 ALTER TABLE events ADD COLUMN labels text[];
 ALTER TABLE events ALTER COLUMN labels SET STATISTICS 0;
 COMMENT ON COLUMN events.labels IS 'The labels of the event; NULL if it has none, or is erased.';
 COMMENT ON COLUMN store.log_format IS
-    'The format of what is stored (storage/model/entry.py): 2, plus 1 with deletions, plus 2 with labels.';
+    'The format of what is stored (storage/model/entry.py): 2, plus 1 with deletions, plus 2 with labels or timers.';
 
 CREATE TABLE event_labels (
     label        text COLLATE "C" NOT NULL,
@@ -48,6 +48,18 @@ CREATE TRIGGER events_erase_labels BEFORE UPDATE ON events
 FOR EACH ROW WHEN (OLD.labels IS NOT NULL AND octet_length(NEW.data) + octet_length(NEW.metadata_bytes) + NEW.encoding = 0)
 EXECUTE FUNCTION index_labels();
 
+CREATE TABLE timers (
+    stream_id       text COLLATE "C" PRIMARY KEY,
+    queued_us       bigint,
+    record          bytea NOT NULL,
+    changed_us      bigint NOT NULL,
+    append_position bigint NOT NULL
+);
+ALTER TABLE timers ALTER COLUMN record SET STATISTICS 0;
+CREATE INDEX timers_by_time ON timers (queued_us, stream_id) WHERE queued_us IS NOT NULL;
+COMMENT ON TABLE timers IS
+    'In a repository: the timers of each stream (storage/model/timer_records.py). queued_us is NULL if none is pending.';
+
 CREATE TABLE log_labels (
     partition_id integer NOT NULL,
     digest       bytea NOT NULL,
@@ -68,11 +80,12 @@ DECLARE
     granted record;
 BEGIN
     EXECUTE format('ALTER TABLE event_labels OWNER TO %s', owner);
+    EXECUTE format('ALTER TABLE timers OWNER TO %s', owner);
     EXECUTE format('ALTER TABLE log_labels OWNER TO %s', owner);
     EXECUTE format('ALTER FUNCTION index_labels OWNER TO %s', owner);
     -- Every role that uses `events` must be able to use the new tables.
     FOR granted IN SELECT a.* FROM pg_class, aclexplode(relacl) a WHERE oid = 'events'::regclass LOOP
-        EXECUTE format('GRANT %s ON event_labels, log_labels TO %s', granted.privilege_type,
+        EXECUTE format('GRANT %s ON event_labels, log_labels, timers TO %s', granted.privilege_type,
                        CASE granted.grantee WHEN 0 THEN 'PUBLIC' ELSE granted.grantee::regrole::text END);
     END LOOP;
 END

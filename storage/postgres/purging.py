@@ -120,11 +120,10 @@ class _Purge:
         await self._wait_for_horizon()
         if not await self._rewrite(self._events):  # a standby that connects can move the horizon back
             raise await self._held_back()
-        store, labels = _qualified(self._target, "store"), _qualified(self._target, "event_labels")
-        if await connection.fetchval(f"SELECT {HAS_LABELS} FROM {store}") and not await self._rewrite(
-            labels
-        ):
-            raise await self._held_back()
+        if await connection.fetchval(f"SELECT {HAS_LABELS} FROM {_qualified(self._target, 'store')}"):
+            for table in ("event_labels", "timers"):
+                if not await self._rewrite(_qualified(self._target, table)):
+                    raise await self._held_back()
         for catalog in planner_statistics.CATALOGS:
             is_purged = await connection.fetchval(_OWNS, catalog) and await self._rewrite(catalog)
             if self._held_content and not is_purged:

@@ -22,7 +22,7 @@ append that has not begun, is retried once on another connection if its own was 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -54,8 +54,10 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.timer_records import listed
+from allsource.storage.model.timers import PendingTimer
 from allsource.storage.model.times import as_datetime, as_microseconds
-from allsource.storage.postgres import deleting
+from allsource.storage.postgres import deleting, timers
 from allsource.storage.postgres.appending import Appending, LongSearch, LostRace
 from allsource.storage.postgres.deleting import IS_LIVE, STREAM_STATES, state_in
 from allsource.storage.postgres.driver import NO_CHECKPOINTS
@@ -75,6 +77,7 @@ from allsource.storage.postgres.scavenging import IS_NEEDED, Scavenging
 from allsource.storage.postgres.searching import LAST_NUMBER, LAST_POSITION, search
 from allsource.storage.postgres.tables import EVENT_COLUMNS, labelled_events_of, labels_column
 from allsource.storage.postgres.target import SCHEMA, parse_target
+from allsource.storage.reading.timers import QueuePage
 
 T = TypeVar("T")
 
@@ -149,12 +152,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
-        is_needed = False
+        is_needed = may_fire = False
 
         async def open_schema(connection: Any) -> None:
-            nonlocal is_needed
+            nonlocal is_needed, may_fire
             await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
             is_needed = await connection.fetchval(IS_NEEDED)
+            may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._founding = await repository_lineage(connection)
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
@@ -162,13 +166,14 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
         await self._pool.open(open_schema)
         self._scavenger.open(is_needed=is_needed)
+        self._firing.open(is_needed=may_fire)  # another process may set timers at any time
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            await self._scavenger.close()
+            await self._stop_background_work()
         finally:
             await self._pool.close()
 
@@ -182,7 +187,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         appending = Appending(partition, request, checked, self._now_us, self._scavenger.window_start_us())
-        if request.labels and not self._has_label_tables:
+        if (request.labels or request.timers or request.cancelled_timers) and not self._has_label_tables:
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
         appending.has_label_tables = self._has_label_tables
@@ -195,9 +200,13 @@ class PostgresEventStreamRepository(EventStreamRepository):
             return await self._transact(delete)
         while True:
             try:
-                return await self._transact(appending.run)
+                appended = await self._transact(appending.run)
             except LongSearch:
                 await appending.catch_up(self._pool)
+            else:
+                if request.timers:
+                    self._firing.wake()
+                return appended
 
     async def _transact(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run an append in a transaction, with retries. The module docstring lists the outcomes."""
@@ -215,6 +224,30 @@ class PostgresEventStreamRepository(EventStreamRepository):
                     raise explain(error, self.target) from error
             await asyncio.sleep(backoff_s(TRIES - left, RETRY_AFTER_S, inf))
         raise AssertionError("the last attempt returns or raises")
+
+    # -- timers
+
+    async def _has_timers_table(self) -> bool:
+        if not self._has_label_tables:
+            ((self._has_label_tables,),) = await self._pool.fetch(f"SELECT {HAS_LABEL_TABLES}")
+        return self._has_label_tables
+
+    async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
+        if await self._has_timers_table():
+            async for page in timers.due(self._pool.fetch, now_us):
+                yield page
+
+    async def _timers(self, stream: str) -> list[PendingTimer]:
+        records = (
+            await timers.records_of(self._pool.fetch, [stream]) if await self._has_timers_table() else {}
+        )
+        return listed(stream, records[stream][0].pending) if records else []
+
+    async def _all_timers(self) -> AsyncIterator[PendingTimer]:
+        if await self._has_timers_table():
+            async for record in timers.pending(self._pool.fetch):
+                for timer in listed(record.stream, record.pending):
+                    yield timer
 
     # -- scavenging
 

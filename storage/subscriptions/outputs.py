@@ -39,7 +39,7 @@ async def append_each_once(request: AppendRequest, send: Send, *, compress: bool
     """Append those events of the request that are not stored yet; the result covers all of them.
 
     An append has at most `STREAMS_MAX` parts. More events become several appends, unless the request has a
-    condition or marks: then it must stay atomic, and is sent as it is.
+    condition, marks or timers: then it must stay atomic, and is sent as it is.
     """
     parts = _one_event_each(request.parts, compress=compress)
     labels = _labels_of_each(request)
@@ -84,7 +84,7 @@ def _labels_of_each(request: AppendRequest) -> tuple[tuple[str, ...], ...]:
 def _is_conditional(request: AppendRequest) -> bool:
     expects = any(part.expected != ANY for part in request.parts)
     others = request.expected_tag != ANY or request.condition is not None or bool(request.checks)
-    return expects or others or bool(request.marks)
+    return expects or others or bool(request.marks or request.timers or request.cancelled_timers)
 
 
 async def _append_missing(request: AppendRequest, send: Send, results: list[AppendResult]) -> None:
@@ -121,7 +121,8 @@ def _stored_in(conflict: EventIdConflict, request: AppendRequest) -> dict[int, A
 
 def _without(request: AppendRequest, stored: dict[int, AppendResult]) -> AppendRequest:
     """The request without its stored events. What they expected is expected by the next event instead,
-    counted on past each stored event that met the expectation."""
+    counted on past each stored event that met the expectation. A stream whose events are all stored has had
+    its timers changed with them."""
     parts = []
     pending: dict[str, int] = {}
     expected_tag, condition, checks = request.expected_tag, request.condition, request.checks
@@ -137,7 +138,13 @@ def _without(request: AppendRequest, stored: dict[int, AppendResult]) -> AppendR
             if condition is not None:
                 condition = condition._replace(after=_past(condition.after, result.tag_number))
             checks = tuple([_check_past(check, result.streams[0]) for check in checks])
-    request = request._replace(condition=condition, checks=checks)
+    done = {part.stream for part in request.parts}.difference(part.stream for part in parts)
+    request = request._replace(
+        condition=condition,
+        checks=checks,
+        timers=tuple(timer for timer in request.timers if timer.stream not in done),
+        cancelled_timers=tuple(each for each in request.cancelled_timers if each.stream not in done),
+    )
     labels = tuple(own for number, own in enumerate(request.labels) if number not in stored)
     return request._replace(parts=tuple(parts), labels=labels, expected_tag=expected_tag)
 

@@ -72,6 +72,7 @@ async def test_the_status_of_an_older_or_a_newer_node_can_be_read() -> None:
     since_0_2 |= {
         "clock_warnings",
         "retention_holds",
+        "timers",
         "suspended_policies",
         "has_deletions",
         "has_labels",

@@ -34,6 +34,7 @@ from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from tests.storage.ordering_contract import OrderingContract
 from tests.storage.repository_backend import new
+from tests.storage.timer_contract import TimerContract
 from tests.waiting import DEADLINE_S
 
 TYPE_FILTERS = [
@@ -58,7 +59,7 @@ class Awaited:
 
     def __getattr__(self, name: str) -> Any:
         call = getattr(self._blocking, name)
-        if name in ("stream", "scan", "subscribe"):
+        if name in ("stream", "scan", "scan_timers", "subscribe"):
             return lambda *arguments, **options: _Iteration(call(*arguments, **options))
         return partial(asyncio.to_thread, call)
 
@@ -126,7 +127,7 @@ def matching(events: list[Event], types: Any = (), not_types: Any = ()) -> list[
     ]
 
 
-class CallsContract(OrderingContract):
+class CallsContract(OrderingContract, TimerContract):
     """A part of `RepositoryContract`. A class for a client or a blocking form overrides `api`."""
 
     @pytest.fixture

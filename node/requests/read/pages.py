@@ -19,17 +19,30 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     ReadPartition,
     ReadStats,
+    ReadTimers,
     StatsPage,
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
 )
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
+from allsource.storage.reading.timers import bound_of_position, timer_page, timers_at
 
-Found = StreamPage | PartitionPage | TagPage | FoundPage | MarkState | StreamsPage | StatsPage | Lag
+Found = (
+    StreamPage
+    | PartitionPage
+    | TagPage
+    | FoundPage
+    | MarkState
+    | StreamsPage
+    | StatsPage
+    | Lag
+    | TimersPage
+)
 
 STREAMS_MAX: int = 500
 """The most streams that one page examines."""
@@ -48,6 +61,8 @@ class Pages(LogReader):
             return StreamsPage.of(partition, infos, next_after)
         if isinstance(request, ReadStats):
             return self._stats(request, bound)
+        if isinstance(request, ReadTimers):
+            return self._timers(request, bound)
         if isinstance(request, ReadLag):
             return self._lag(request, bound)
         if isinstance(request, FindEventId):
@@ -81,6 +96,17 @@ class Pages(LogReader):
         last = self.last_position(partition, bound)
         next_from = lookup.scan(min(position, last)) if position else lookup.first_page(last)
         return PartitionPage(partition, last, next_from, False, tuple(page.slices))
+
+    def _timers(self, request: ReadTimers, bound: int) -> TimersPage:
+        log, partition, next_after = self._log, request.partition, ""
+        if request.at_position is not None:
+            bound = bound_of_position(log, partition, request.at_position, bound)
+        if request.stream:
+            streams = [timers_at(log, partition, request.stream, bound)[0]]
+        else:
+            streams, next_after = timer_page(log, partition, bound, request.after, by_time=request.by_time)
+        rows = tuple([(timers.stream, timers.pending) for timers in streams if timers.pending])
+        return TimersPage(partition, self.last_position(partition, bound), rows, next_after)
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
         infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)

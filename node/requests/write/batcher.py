@@ -32,6 +32,7 @@ from allsource.storage.model.append import (
     check_append,
     check_append_in_steps,
     decide,
+    may_change_timers,
     skipped_versions,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -50,6 +51,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segment_refused
+from allsource.storage.model.timed_append import with_timers
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
 
@@ -95,9 +97,12 @@ class Batcher:
         control: int = -1,
         tag_bytes_of: Callable[[str], int | None] = lambda user: None,
         deduplication_window_us: int = NUMBER_MAX,
+        clock_lag_us: Callable[[], int] = lambda: 0,
     ) -> None:
         """`control` is the partition of the system streams, to which only nodes append. `tag_bytes_of`
-        returns how many bytes a user may store under one tag, or None for no limit."""
+        returns how many bytes a user may store under one tag, or None for no limit. `clock_lag_us` is
+        `ClusterClock.lag`."""
+        self._clock_lag_us = clock_lag_us
         self._control = control
         self._deduplication_window_us = deduplication_window_us
         self._allows_reserved = limits.reserved_streams == "allow"
@@ -265,12 +270,16 @@ class Batcher:
             return
         try:
             decision = decide(request, checked, backlog.view, True, context.checked_to)
+            if may_change_timers(request):
+                decision = with_timers(
+                    request, decision, backlog.view, self._start_of_delays(backlog, request)
+                )
             if (
                 type(decision) is NewAppend
                 and context.user
                 and (bytes_max := self._tag_bytes_of(context.user)) is not None
             ):
-                decision = charge_quota(decision, context.user, bytes_max, backlog.view)
+                decision = charge_quota(decision, context.user, bytes_max, backlog.view, request.timers)
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)
@@ -356,6 +365,7 @@ class Batcher:
                 self._open.append(backlog)
             if new.append.marks:
                 self._join_skipped(backlog, context)
+                backlog.has_timers = backlog.has_timers or bool(new.append.timers)
             backlog.join(new, context, size)
             self._responder.pending_count += 1
         else:
@@ -373,9 +383,23 @@ class Batcher:
             patience_us = (context.deadline_us - self._now) // 2
             self._responder.refuse(context, too_far_ahead(partition, after_us, wall_us, patience_us))
             return
+        # The delays of the batch's timers count from its timestamp, which must then stay as it is.
+        if backlog.has_timers and after_us > backlog.after_us and not self._propose(backlog):
+            self._retry(context)
+            return
         self._join(backlog, new, context)
         if backlog.is_open:
             backlog.after_us = max(backlog.after_us, after_us)
+
+    def _start_of_delays(self, backlog: PendingAppends, request: AppendRequest) -> int:
+        """The timestamp that an append will get, or the cluster's time if this node's clock is behind."""
+        if request.timestamp_us is not None:
+            return request.timestamp_us
+        return max(
+            self._timestamp_us + self._clock_lag_us(),
+            self._replica.last_timestamp_us(backlog.view.partition),
+            max(backlog.after_us, request.after_us) + 1,
+        )
 
     def _join_skipped(self, backlog: PendingAppends, context: RequestContext) -> None:
         """Add the appends that precede a deletion which skips versions. Nobody waits for their results."""

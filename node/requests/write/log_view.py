@@ -19,8 +19,10 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.timer_records import StreamTimers, stream_mark, timers_in
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
+from allsource.storage.reading.timers import timers_at
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags,
@@ -46,6 +48,7 @@ class LogView:
         "_marks",
         "_tagged",
         "_tags",
+        "_timers",
         "_window_start_us",
         "partition",
     )
@@ -65,6 +68,8 @@ class LogView:
         self._ids: dict[bytes, Place] = {}
         self._deletions: dict[str, DeletionState] = {}
         """The states that storage does not have yet."""
+        self._timers: dict[str, tuple[bytes, Place]] = {}
+        """The timer records that storage does not have yet, by their marks."""
         self._is_ahead = False
         """Whether the view holds state that storage does not have yet."""
 
@@ -82,6 +87,13 @@ class LogView:
         """The effect of the stream's deletions so far."""
         state = self._deletions.get(stream)
         return state_at(self._indexes, self.partition, stream)[0] if state is None else state
+
+    def timers(self, stream: str) -> tuple[StreamTimers, Place]:
+        """See `timer_records.TimerLog.timers`."""
+        unwritten = self._timers.get(stream_mark(stream)) if self._timers else None
+        if unwritten is None:
+            return timers_at(self._indexes, self.partition, stream)
+        return timers_in(unwritten[0]), unwritten[1]
 
     def tag(self, tag: str) -> tuple[int, int]:
         """`(newest number, index of the entry that holds it)`, or zeros if the tag has no events."""
@@ -164,6 +176,9 @@ class LogView:
             self._marks[name] = MarkAt(position, generation, index, place.ordinal)
             if name.startswith(DELETION_MARKS):
                 self._deleted(new.data[0], index)
+        if new.append.marks:
+            for record in new.append.timers:
+                self._timers[record.mark] = record.content, place
 
     def _deleted(self, packed: bytes, index: int) -> None:
         command, state = record_in(Chunk(1, len(packed), PLAIN, packed))
@@ -181,6 +196,8 @@ class LogView:
         """Note that storage now holds everything decided so far."""
         self._ids.clear()
         self._deletions.clear()
+        if self._timers:
+            self._timers.clear()
         self._is_ahead = False
         self._heads.age()
         if self._tags:
@@ -200,6 +217,7 @@ class LogView:
         self._tagged.clear()
         self._marks.clear()
         self._deletions.clear()
+        self._timers.clear()
         self._ids.clear()
         self._is_ahead = False
 

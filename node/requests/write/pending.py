@@ -97,6 +97,7 @@ class PendingAppends:
         "_size",
         "after_us",
         "commit",
+        "has_timers",
         "index",
         "is_open",
         "pending",
@@ -118,6 +119,8 @@ class PendingAppends:
         """The log index that the open batch will have."""
         self.after_us = 0
         """The highest `AppendRequest.after_us` in the open batch."""
+        self.has_timers = False
+        """Whether the open batch has a timer record."""
         self._appends: list[NewAppend] = []
         self._contexts: list[RequestContext] = []
         self._size = 0
@@ -144,7 +147,7 @@ class PendingAppends:
         """Close the open batch, and return its appends and their requests."""
         batch = self._appends, self._contexts
         self._appends, self._contexts, self._size = [], [], 0
-        self.is_open, self.after_us = False, 0
+        self.is_open, self.after_us, self.has_timers = False, 0, False
         return batch
 
     def drop(self, term_at: Callable[[int, int], int | None]) -> list[RequestContext]:
@@ -177,6 +180,9 @@ def size_in_record(new: NewAppend) -> int:
             size += label_bytes([part.labels]) + 2 * len(part.labels)
     for mark in marks:
         size += len(mark.name)
+    if marks:
+        for record in new.append.timers:
+            size += len(record.mark) + len(record.content)
     return size
 
 

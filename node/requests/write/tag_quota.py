@@ -7,13 +7,15 @@ counted, starting with their first append under the quota.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
 
-from allsource.storage.model.append import DecisionLog
-from allsource.storage.model.entry import Append, Mark, NewAppend
+from allsource.storage.model.append import DecisionLog, size_of
+from allsource.storage.model.entry import Mark, NewAppend, append_with
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX, tag_of
+from allsource.storage.model.timers import SetTimer
 
 LIMIT = "tag_bytes"
 
@@ -26,15 +28,20 @@ def mark_of(user: str, tag: str) -> str:
     return f"{SYSTEM_PREFIX}stored/{blake2b(name.encode(), digest_size=16).hexdigest()}"
 
 
-def charge_quota(new: NewAppend, user: str, bytes_max: int, marks: DecisionLog) -> NewAppend:
+def charge_quota(
+    new: NewAppend, user: str, bytes_max: int, marks: DecisionLog, timers: Sequence[SetTimer] = ()
+) -> NewAppend:
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
-    exceed `bytes_max`."""
+    exceed `bytes_max`. The event of one of its `timers` counts now, and not when it fires."""
     added: dict[str, int] = {}
     for part in new.append.parts:
         if part.first_tag_number:
             tag = tag_of(part.stream)
             size = sum([chunk.stored_size for chunk in part.chunks]) + label_bytes([part.labels])
             added[tag] = added.get(tag, 0) + size
+    for timer in timers:
+        if tag := tag_of(timer.stream):
+            added[tag] = added.get(tag, 0) + size_of(timer.chunks)
     moved = []
     for tag, size in added.items():
         name = mark_of(user, tag)
@@ -50,4 +57,6 @@ def charge_quota(new: NewAppend, user: str, bytes_max: int, marks: DecisionLog) 
                 most=bytes_max,
             )
         moved.append(Mark(name, stored + size, 0))
-    return NewAppend(Append(new.append.parts, (*new.append.marks, *moved)), new.data)
+    return NewAppend(
+        append_with(new.append.parts, (*new.append.marks, *moved), new.append.timers), new.data
+    )

@@ -31,9 +31,11 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadStream,
     ReadTag,
+    ReadTimers,
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
 )
 from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.append import StreamCheck, deletion_request, policy_request
@@ -274,13 +276,15 @@ def test_every_sample_survives_the_translation() -> None:
     for request in REQUESTS:
         if isinstance(request, ListStreams):
             request = request._replace(limit=min(request.limit, 2**24 - 1))
-        if isinstance(request, FindEvents) or getattr(request, "query", None) is not None:
+        has_timers = isinstance(request, AppendRequest) and (request.timers or request.firing)
+        is_new = has_timers or isinstance(request, FindEvents | ReadTimers)
+        if is_new or getattr(request, "query", None) is not None:
             with pytest.raises(UpgradeRequired):
                 Connection().request(request)
         elif not isinstance(request, ReadLag | FindEventId) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
-        if isinstance(result, FoundPage):
+        if isinstance(result, FoundPage | TimersPage):
             continue
         if getattr(result, "labels", ()):  # an older reader gets the events without them
             assert Connection().reply(result)[1] == result._replace(labels=())

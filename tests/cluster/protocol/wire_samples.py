@@ -54,12 +54,14 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
     Result,
     StatsPage,
     StreamPage,
     StreamsPage,
     TagPage,
+    TimersPage,
 )
 from allsource.cluster.protocol.session import DiallerEvent
 from allsource.storage.model.answers import Removals, StreamInfo
@@ -78,6 +80,8 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
+from allsource.storage.model.timer_records import StoredTimer
+from allsource.storage.model.timers import CancelTimer, Firing, SetTimer
 from tests.storage.logs import new_append
 
 SECRET = "the cluster's secret"
@@ -161,6 +165,14 @@ REQUESTS: list[Request] = [
     FindEvents(3, ("a", "ü"), "t", 5, 9, False, ("A",), ("B",), 1, 2, scope=Scope(("s",), ("o-",), (), ())),
     ReadTag("t", query=(Match(["course:1"], ["Enrolled"]), Match())),
     ReadTag("t", query=()),
+    ReadTimers(3, "order-1"),
+    ReadTimers(3, after="a", by_time=True, at_position=9),
+    AppendRequest(
+        (),
+        timers=(SetTimer("order-1", "payment", 5, True, (CHUNK,), ("a",)),),
+        cancelled_timers=(CancelTimer("order-1", "reminder", b"an id of 16 byte"),),
+    ),
+    AppendRequest((), partition=3, firing=Firing(7)),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -199,6 +211,9 @@ RESULTS: list[Result | AllsourceError] = [
     StreamPage("account-1", 3, 2, 1, 2, 0, True, (RUN,), labels=((10, ("a",)),)),
     PartitionPage(3, 21, 22, True, (RUN, TAGGED), deleted=1, labels=((11, ("a",)),)),
     TagPage("t", 3, 9, 4, True, (TAGGED,), labels=((11, ("a",)),)),
+    TimersPage(
+        3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
+    ),
 ]
 
 

@@ -27,15 +27,17 @@ from allsource.cluster.protocol.requests import (
     ReadStats,
     ReadStream,
     ReadTag,
+    ReadTimers,
     Request,
 )
 from allsource.storage.model.append import StreamCheck, deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import pack_events
-from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
+from allsource.storage.model.deletions import Deletion, deletion, erasure, timer_erasure, truncation
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition
+from allsource.storage.model.timers import CancelTimer, SetTimer
 from tests.node.users import grant
 
 ORDERS = {"streams": "order-*", "tags": "order-*"}
@@ -105,6 +107,15 @@ REQUESTS = [
     Row(append("order-1")._replace(checks=(StreamCheck("order-2", 1),)), READ_ORDERS & APPEND_ORDERS),
     Row(append("order-1")._replace(checks=(StreamCheck("invoice-1", 1),)), NOBODY),
     Row(append("order-1")._replace(checks=(StreamCheck("$deletions/0-1", 1),)), NOBODY),
+    Row(AppendRequest((), timers=(SetTimer("order-1", "a", 2**50, False, CHUNKS, ()),)), APPEND_ORDERS),
+    Row(
+        AppendRequest((), timers=(SetTimer("order-{invoice-7}", "a", 2**50, False, CHUNKS, ()),)),
+        APPEND_ALL,
+    ),
+    Row(
+        append("order-1")._replace(cancelled_timers=(CancelTimer("invoice-1", "a", bytes(16)),)), APPEND_ALL
+    ),
+    Row(removal(timer_erasure("order-1", ("a",))), DELETE_ORDERS),
     Row(append("order-1", marks="group/billing"), frozenset({"worker"})),
     Row(append("order-1", marks="group/billing group/other"), NOBODY),
     Row(append(marks="group/billing group/billing/attempts", partition=1), CONSUME_BILLING),
@@ -171,6 +182,8 @@ REQUESTS = [
     Row(ReadLag(1, 0, prefixes=("order-", "payment-")), READ_ALL | OPS),
     Row(FindEventId(1, bytes(16)), READ_ORDERS | OPS),
     Row(FindEvents(1, ("customer:7",)), READ_ORDERS),
+    Row(ReadTimers(1), READ_ORDERS),
+    Row(ReadTimers(1, "order-1"), READ_ORDERS),
     Row(DescribeCluster(), EVERYBODY),
     Row(Ping(), EVERYBODY),
     Row(PassOn(ReadStream("order-1")), READ_ORDERS),
@@ -241,6 +254,8 @@ ROUTES = [
     ),
     Route("GET /v1/tags/{tag}/events", "/v1/tags/order-7/events", READ_ORDERS),
     Route("GET /v1/tags/{tag}/events", "/v1/tags/invoice-7/events", READ_ALL),
+    Route("GET /v1/streams/{stream}/timers", "/v1/streams/order-1/timers", READ_ORDERS),
+    Route("GET /v1/timers", "/v1/timers", READ_ORDERS),
     Route("GET /v1/ids/{event_id}/events", f"/v1/ids/{UUID(int=1)}/events", READ_ORDERS | OPS),
     Route("GET /v1/events", "/v1/events?label=customer:7", READ_ORDERS),
     Route("POST /v1/erasures", "/v1/erasures", READ_ORDERS, {"labels": ["unused"]}),  # it finds nothing

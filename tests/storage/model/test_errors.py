@@ -30,6 +30,8 @@ SAMPLES: dict[type[AllsourceError], AllsourceError] = {
     errors.StreamDeleted: errors.StreamDeleted("order-1"),
     WrongExpectedVersion: WrongExpectedVersion("s", "no_stream", 3),
     WrongExpectedTag: WrongExpectedTag("t", 2, 3),
+    errors.ConditionFailed: errors.ConditionFailed("t", 2, 3),
+    errors.TimerFired: errors.TimerFired("s", ["payment"]),
     MarkRefused: MarkRefused("m", 2**63 - 1, 7),
 }
 

@@ -1,0 +1,224 @@
+"""The background work that fires the timers of the partitions that this node leads.
+
+A round reads the streams that are due from the committed log (`storage.reading.timers`), and submits their
+firings as a client would. A firing is decided like any append, so it stays correct if the leader changes
+meanwhile, and needs no lease. Each partition has its own round, so one without a quorum delays no other.
+
+Every replica also counts its pending and overdue timers, so that any node can report them. Nothing runs in
+a store that never had a timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.membership.status import TimerCounts
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult
+from allsource.cluster.shell.replica import Replica
+from allsource.config.schema import Limits
+from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.storage.interface import Storage
+from allsource.storage.model.errors import (
+    AllsourceError,
+    Corrupt,
+    EventIdConflict,
+    InvalidRequest,
+    NotFound,
+)
+from allsource.storage.model.timer_records import StreamTimers
+from allsource.storage.model.timers import Firing
+from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, pending_count
+
+OVERDUE_US = 1_000_000
+"""A timer counts as overdue once it has been due for this long."""
+PAUSE_US = 1_000_000
+"""The pause between two counts, and after a failure."""
+OVERDUE_STREAMS_MAX = 256
+"""The most streams of a partition whose overdue timers are counted."""
+
+
+@dataclass(slots=True)
+class _Partition:
+    """What this node knows about one replica's timers, in one term as its leader or as a follower."""
+
+    role: tuple[object, int]
+    """The Raft group, and the term in which this node leads it, or 0."""
+    queue: TimerQueue
+    counts: TimerCounts = field(default_factory=TimerCounts)
+    tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
+    resume_us: dict[str, int] = field(default_factory=dict)
+    """By the kind of work, the time of the monotonic clock before which it does not start."""
+    seen_commit: int = 0
+    """The commit index when the last round started."""
+    next_us: int = NEVER
+    """When the next stream is due, as of that round."""
+
+
+class Timers:
+    """The timers of one node."""
+
+    def __init__(
+        self,
+        storage: Storage,
+        replica: Replica,
+        hosted: Mapping[int, object],
+        submit: SubmitSystem,
+        limits: Limits,
+        *,
+        quarantine: Callable[[int, Corrupt], None],
+        steady_us: Callable[[], int],
+        earliest_us: Callable[[], int],
+        timestamp_us: Callable[[], int],
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`hosted` is a live view of the Raft groups on this node. Timers fire by `earliest_us`, a time
+        that has certainly passed, or 0. They are counted as overdue by `timestamp_us`."""
+        self._storage = storage
+        self._replica = replica
+        self._hosted = hosted
+        self._submit = submit
+        self._limits = limits
+        self._quarantine = quarantine
+        self._steady_us = steady_us
+        self._earliest_us = earliest_us
+        self._timestamp_us = timestamp_us
+        self._log = log
+        self._failures = LogBackoff(steady_us)
+        self._partitions: dict[int, _Partition] = {}
+        self._turn = asyncio.Lock()
+        """Only one page of all partitions is read in a loop iteration."""
+        self.fired = 0
+        """How many timers this node has fired."""
+
+    def counts(self) -> TimerCounts:
+        """The timers in this node's replicas, as counted within the last seconds."""
+        every = [state.counts for state in self._partitions.values()]
+        return TimerCounts(
+            pending=sum(counts.pending for counts in every),
+            overdue=sum(counts.overdue for counts in every),
+            late_ms=max((counts.late_ms for counts in every), default=0),
+        )
+
+    def poll(self) -> None:
+        """Start the rounds and counts that are due."""
+        if not self._storage.has_labels:
+            return
+        now_us = self._earliest_us()
+        for partition in range(self._storage.partition_count):
+            if (state := self._state_of(partition)) is None:
+                continue
+            if not (commit := self._replica.commit_index(partition)):
+                continue
+            self._start(partition, state, self._count)
+            if state.role[1] and (commit != state.seen_commit or now_us >= state.next_us):
+                self._start(partition, state, self._fire)
+
+    def stop(self) -> None:
+        """Abandon all work."""
+        for partition in list(self._partitions):
+            self._forget(partition)
+
+    def _state_of(self, partition: int) -> _Partition | None:
+        group, replica = self._hosted.get(partition), self._replica
+        role = group, replica.core.term_of(partition) if replica.is_leader(partition) else 0
+        state = self._partitions.get(partition)
+        if state is None or state.role != role:
+            self._forget(partition)
+            if group is None:
+                return None
+            counts = state.counts if state is not None else TimerCounts()
+            state = self._partitions[partition] = _Partition(
+                role, TimerQueue(self._storage, partition), counts
+            )
+        return state
+
+    def _forget(self, partition: int) -> None:
+        if (state := self._partitions.pop(partition, None)) is not None:
+            for task in state.tasks.values():
+                task.cancel()
+
+    def _start(
+        self, partition: int, state: _Partition, work: Callable[[int, _Partition], Awaitable[int]]
+    ) -> None:
+        kind = work.__name__
+        if kind in state.tasks or self._steady_us() < state.resume_us.get(kind, 0):
+            return
+
+        async def run() -> None:
+            pause_us = PAUSE_US
+            try:
+                pause_us = await work(partition, state)
+            except Corrupt as damage:
+                self._quarantine(partition, damage)
+            except AllsourceError as error:
+                if self._failures.holds():
+                    self._log.warning("timers are postponed", partition=partition, reason=error.message)
+            except Exception:
+                self._log.exception("a round of timers failed", partition=partition)
+            del state.tasks[kind]
+            state.resume_us[kind] = self._steady_us() + pause_us
+
+        state.tasks[kind] = asyncio.get_running_loop().create_task(run(), name="timers")
+
+    async def _pages(
+        self, partition: int, state: _Partition, now_us: int
+    ) -> AsyncGenerator[QueuePage, None]:
+        after = ""
+        while True:
+            async with self._turn:
+                await asyncio.sleep(0)
+                if self._hosted.get(partition) is not state.role[0]:
+                    return
+                page = state.queue.page(self._replica.commit_index(partition), now_us, after)
+            yield page
+            if not (after := page.next_after):
+                return
+
+    async def _fire(self, partition: int, state: _Partition) -> int:
+        """One round. Returns the pause after it."""
+        now_us, failure = self._earliest_us(), None
+        state.seen_commit, state.next_us = self._replica.commit_index(partition), 0
+        next_us = 0
+        async for page in self._pages(partition, state, now_us):
+            requests = [stream.firing(now_us, self._limits) for stream in page.due]
+            if start_us := state.queue.start_to_store():
+                requests.append(AppendRequest((), partition=partition, firing=Firing(start_us)))
+            try:
+                await gather_all(map(self._append, requests))
+            except InvalidRequest as error:  # it concerns one stream, which must not hold up the others
+                failure = error
+            next_us = page.next_us
+        if failure is not None:
+            raise failure
+        state.next_us = next_us
+        return 0
+
+    async def _append(self, request: AppendRequest) -> None:
+        with suppress(NotFound, EventIdConflict):  # the timers have changed, so another round follows
+            if not (await call(self._submit, request, AppendResult)).duplicate:
+                self.fired += len(request.parts)
+
+    async def _count(self, partition: int, state: _Partition) -> int:
+        """Update the partition's counts. Returns the pause after that, which grows with the work."""
+        now_us = self._timestamp_us()
+        streams: list[StreamTimers] = []
+        async with aclosing(self._pages(partition, state, now_us - OVERDUE_US)) as pages:
+            async for page in pages:
+                streams += [stream.timers for stream in page.due]
+                if len(streams) >= OVERDUE_STREAMS_MAX:
+                    break
+        if self._hosted.get(partition) is state.role[0]:
+            state.counts = TimerCounts(
+                pending=pending_count(self._storage, partition, self._replica.commit_index(partition)),
+                overdue=sum(
+                    timer.due_us <= now_us - OVERDUE_US for each in streams for timer in each.pending
+                ),
+                late_ms=(now_us - streams[0].queued_us) // 1000 if streams else 0,
+            )
+        return PAUSE_US * (1 + 4 * len(streams) // OVERDUE_STREAMS_MAX)

@@ -1,0 +1,93 @@
+"""The background task that fires the timers of a repository while it is open.
+
+A backend supplies the streams that are due. Their firings are ordinary appends (`model.timed_append`), so
+any number of processes can run this task on one database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from contextvars import Context
+
+from allsource.config.schema import Limits
+from allsource.storage.concurrency.event_loop import keep_running
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.errors import AllsourceError, EventIdConflict, NotFound
+from allsource.storage.reading.timers import NEVER, QueuePage
+
+POLL_S = 1.0
+"""The longest pause, after which a step of the clock or another process's timer is noticed."""
+AFTER_FAILURE_S = 5.0
+_LIMITS = Limits()
+
+_log = logging.getLogger("allsource")
+
+
+class TimerFiring:
+    """Fires the timers of one repository."""
+
+    def __init__(
+        self,
+        due: Callable[[int], AsyncGenerator[QueuePage, None]],
+        append: Callable[[AppendRequest], Awaitable[object]],
+        clock_us: Callable[[], int],
+    ) -> None:
+        """`due` yields the streams that are due at a time."""
+        self._due = due
+        self._append = append
+        self._clock_us = clock_us
+        self._is_open = False
+        self._task: asyncio.Task[None] | None = None
+        self._changed = asyncio.Event()
+
+    def open(self, *, is_needed: bool) -> None:
+        """Allow the task, and start it if the store may have timers."""
+        self._is_open, self._changed = True, asyncio.Event()
+        if is_needed:
+            self.wake()
+
+    def wake(self) -> None:
+        """Look for timers that are due, because some were set."""
+        self._changed.set()
+        if self._is_open and self._task is None:
+            work = keep_running(self._repeat, "firing timers")
+            self._task = asyncio.create_task(work, context=Context())  # not the caller's trace or batch
+
+    async def close(self) -> None:
+        """Stop firing."""
+        task, self._task, self._is_open = self._task, None, False
+        if task is not None and task.get_loop() is asyncio.get_running_loop():  # not so after a fork
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _repeat(self) -> None:
+        while True:
+            self._changed.clear()
+            try:
+                next_us = await self._round()
+            except AllsourceError as error:
+                _log.warning("timers are postponed for %g s: %s", AFTER_FAILURE_S, error)
+                await asyncio.sleep(AFTER_FAILURE_S)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(POLL_S, max(0, next_us - self._clock_us()) / 1e6)):
+                    await self._changed.wait()
+
+    async def _round(self) -> int:
+        """Fire what is due. Returns when to look again."""
+        now_us, next_us = self._clock_us(), NEVER
+        async with aclosing(self._due(now_us)) as pages:
+            async for page in pages:
+                firings = [self._append(stream.firing(now_us, _LIMITS)) for stream in page.due]
+                for outcome in await asyncio.gather(*firings, return_exceptions=True):
+                    # The two errors mean that the timers have changed since they were read.
+                    if isinstance(outcome, BaseException) and not isinstance(
+                        outcome, NotFound | EventIdConflict
+                    ):
+                        raise outcome
+                next_us = min(next_us, now_us if page.due else page.next_us)
+                await asyncio.sleep(0)
+        return next_us

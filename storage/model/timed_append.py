@@ -1,0 +1,152 @@
+"""The last step of deciding an append: what it does to timers. Every backend and API uses this code.
+
+`append.decide` decides on the events, marks and expectations, and `with_timers` continues from its result:
+
+1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
+   changed with the original. An append without events is a retry if its streams remember its key.
+2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
+
+A deletion and a firing change timers too (`timer_records`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import NamedTuple
+
+from allsource.storage.model import timer_records
+from allsource.storage.model.append import (
+    AppendLimits,
+    AppendPart,
+    AppendRequest,
+    DecisionLog,
+    DuplicateIds,
+    ExpectationFailed,
+    deletion_in,
+    deletion_record,
+)
+from allsource.storage.model.chunks import pack_chunks, unpack_chunks
+from allsource.storage.model.conditions import Unfinished
+from allsource.storage.model.deletions import INTACT, Deletion
+from allsource.storage.model.entry import NewAppend
+from allsource.storage.model.errors import MarkRefused, NotFound, Rejected, StreamDeleted
+from allsource.storage.model.expected import ANY
+from allsource.storage.model.timer_records import Change, StreamTimers, key_of
+from allsource.storage.model.timers import Firing, SetTimer
+
+Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
+
+_FIRED_AT_ONCE = 256
+
+
+def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, now_us: int) -> Decision:
+    """Complete the result of `decide` for a request that `may_change_timers`. `now_us` is the time from
+    which delays count. It must not be before any timestamp of the log."""
+    if (command := deletion_in(request)) is not None:
+        return _deleting(request, command, decision, log)
+    if request.firing is not None:
+        return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
+    streams = timed_streams(request)
+    key = b"" if request.parts else _key_of(request)
+    if key and key in (newest := log.timers(streams[0]))[0].requests:
+        return DuplicateIds(newest[1])
+    if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
+        return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
+    if not isinstance(decision, NewAppend):
+        return decision
+    names: dict[str, list[str]] = defaultdict(list)
+    new: dict[str, list[SetTimer]] = defaultdict(list)
+    for cancellation in request.cancelled_timers:
+        names[cancellation.stream].append(cancellation.name)
+    for timer in request.timers:
+        new[timer.stream].append(timer)
+    changes: list[Change] = []
+    newest_index = 0
+    for stream in streams:
+        version, index = log.head(stream)
+        if version < 0 and stream in new and log.deletion(stream).forever:
+            return ExpectationFailed(StreamDeleted(stream), index)
+        before, place = log.timers(stream)
+        newest_index = max(newest_index, place.index)
+        after = timer_records.cancelled(before, dict.fromkeys(names[stream]))
+        if stream in new and not isinstance(after, Rejected):
+            after = timer_records.with_set(after, new[stream], now_us)
+        if isinstance(after, Rejected):
+            return ExpectationFailed(after, place.index)
+        if key and not changes:
+            after = timer_records.remembering(after, key)
+        changes.append(Change(before, after))
+    return _decision(timer_records.with_records(decision, changes, log), newest_index)
+
+
+def timed_streams(request: AppendRequest) -> list[str]:
+    """The streams whose timer records `with_timers` looks up."""
+    if (command := deletion_in(request)) is not None:
+        return [command.stream]
+    if request.firing is not None:
+        return [part.stream for part in request.parts[:1]]
+    return request.timer_streams()
+
+
+def _key_of(request: AppendRequest) -> bytes:
+    """A caller repeats an append with the same events, here those of its timers. Only the client library
+    repeats one that has none."""
+    cancelled = [each[:2] if request.timers else each for each in request.cancelled_timers]
+    timers = [timer._replace(chunks=()) for timer in request.timers]
+    events = [unpack_chunks(timer.chunks) for timer in request.timers]
+    return key_of(timers, events, cancelled, request.marks, request.checks)
+
+
+def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:
+    return ExpectationFailed(outcome, index) if isinstance(outcome, Rejected) else outcome
+
+
+def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log: DecisionLog) -> Decision:
+    if not (command.cancels_timers or command.timer_labels):
+        return decision
+    before, place = log.timers(command.stream)
+    if before.revision and isinstance(decision, ExpectationFailed) and type(decision.error) is NotFound:
+        if command.forever:
+            message = f"stream {command.stream!r} has only had timers; delete it without `forever`"
+            return ExpectationFailed(NotFound(message, stream=command.stream), place.index)
+        part = request.parts[0]
+        decision = deletion_record(part.stream, part.chunks, command, INTACT, log)
+    if not isinstance(decision, NewAppend):
+        return decision
+    change = Change(before, timer_records.after_deletion(before, command))
+    return _decision(timer_records.with_records(decision, [change], log), place.index)
+
+
+def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: DecisionLog) -> Decision:
+    if not request.parts:
+        return _decision(timer_records.queue_from(firing.queue_from_us, log), 0)
+    before, place = log.timers(request.parts[0].stream)
+    after = timer_records.fired(before, {part.first_id for part in new.append.parts})
+    if isinstance(after, Rejected):
+        return ExpectationFailed(after, place.index)
+    return _decision(timer_records.with_records(new, [Change(before, after)], log), place.index)
+
+
+class DueStream(NamedTuple):
+    """A stream whose time in the queue has come. `changed_us` is the timestamp of its timer record."""
+
+    timers: StreamTimers
+    changed_us: int
+
+    def firing(self, now_us: int, limits: AppendLimits) -> AppendRequest:
+        """The append of its timers that are due at `now_us`, as far as they fit; at least one. The events'
+        timestamp is not before their due times, and after that of the appends that set them."""
+        parts: list[AppendPart] = []
+        labels, after_us, size = [], self.changed_us, 0
+        for timer in self.timers.pending[: min(_FIRED_AT_ONCE, limits.append_events_max)]:
+            part = AppendPart(self.timers.stream, ANY, pack_chunks([timer.event], compress=False))
+            size += part.size
+            if timer.due_us > now_us or (size > limits.append_bytes_max and parts):
+                break
+            parts.append(part)
+            labels.append(timer.labels)
+            after_us = max(after_us, timer.due_us - 1)
+        assert parts, "a stream is not queued before its first timer is due"
+        return AppendRequest(
+            tuple(parts), after_us=after_us, labels=tuple(labels) if any(labels) else (), firing=Firing()
+        )

@@ -1,0 +1,83 @@
+"""The timers of a repository in PostgreSQL: each stream's newest timer record is a row of `timers`.
+
+A row changes in the transaction of its append, under the partition's lock. The table's index takes the
+place of the marks with which a log finds its records (`model.timer_records`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from typing import Any
+
+from allsource.storage.model.deletions import Deletion
+from allsource.storage.model.entry import Place, TimerRecord
+from allsource.storage.model.timed_append import DueStream
+from allsource.storage.model.timer_records import StreamTimers, timers_in
+from allsource.storage.postgres.log_tables import HAS_LABELS, RAISE_FORMAT_FOR_LABELS
+from allsource.storage.reading.timers import NEVER, QueuePage
+
+Fetch = Callable[..., Awaitable[list[Any]]]
+
+STREAMS_AT_ONCE = 64
+
+MAY_FIRE = "has_table_privilege('events', 'INSERT') AND current_setting('transaction_read_only') = 'off'"
+"""Whether this session can append."""
+EVER_USED = f"SELECT {HAS_LABELS} FROM store"
+"""If it is false, the table is empty, or does not exist yet."""
+_OF_STREAMS = "SELECT record, append_position FROM timers WHERE stream_id = ANY ($1::text[])"
+_STORE = f"""
+    WITH raised AS ({RAISE_FORMAT_FOR_LABELS})
+    INSERT INTO timers (stream_id, queued_us, record, changed_us, append_position)
+    SELECT *, $4::bigint, $5::bigint FROM unnest($1::text[], $2::bigint[], $3::bytea[])
+    ON CONFLICT (stream_id) DO UPDATE
+    SET queued_us = excluded.queued_us, record = excluded.record, changed_us = excluded.changed_us,
+        append_position = excluded.append_position
+"""
+_QUEUE = f"""
+    SELECT queued_us, stream_id, changed_us, CASE WHEN queued_us <= $3 THEN record END FROM timers
+    WHERE queued_us IS NOT NULL AND (queued_us, stream_id) > ($1, $2)
+    ORDER BY queued_us, stream_id LIMIT {STREAMS_AT_ONCE}
+"""
+_PENDING = f"""
+    SELECT record FROM timers WHERE stream_id > $1 AND queued_us IS NOT NULL
+    ORDER BY stream_id LIMIT {STREAMS_AT_ONCE}
+"""
+
+
+async def records_of(fetch: Fetch, streams: Sequence[str]) -> dict[str, tuple[StreamTimers, Place]]:
+    """The records of those streams that have one. A place holds the position of the record's append."""
+    records = [(timers_in(record), at) for record, at in await fetch(_OF_STREAMS, streams)]
+    return {timers.stream: (timers, Place(at, 0)) for timers, at in records}
+
+
+async def may_exist(connection: Any, command: Deletion) -> bool:
+    """Whether there may be timers that the deletion cancels. Call it with the partition's lock."""
+    can_cancel = command.cancels_timers or bool(command.timer_labels)
+    return can_cancel and bool(await connection.fetchval(EVER_USED))
+
+
+async def store(connection: Any, records: Sequence[TimerRecord], timestamp_us: int, position: int) -> None:
+    """Replace the records of an append's streams."""
+    contents = [record.content for record in records]
+    every = list(map(timers_in, contents))
+    streams, times = [timers.stream for timers in every], [timers.queued_us or None for timers in every]
+    await connection.execute(_STORE, streams, times, contents, timestamp_us, position)
+
+
+async def due(fetch: Fetch, now_us: int) -> AsyncGenerator[QueuePage, None]:
+    """Yield the streams that are due."""
+    rows = await fetch(_QUEUE, 0, "", now_us)
+    while rows:
+        streams = [DueStream(timers_in(record), at) for _, _, at, record in rows if record is not None]
+        yield QueuePage(streams, "", rows[len(streams)][0] if len(streams) < len(rows) else NEVER)
+        rows = await fetch(_QUEUE, *rows[-1][:2], now_us) if len(streams) == STREAMS_AT_ONCE else []
+
+
+async def pending(fetch: Fetch) -> AsyncIterator[StreamTimers]:
+    """Yield the records of all streams with pending timers."""
+    after = ""
+    while rows := await fetch(_PENDING, after):
+        for (record,) in rows:
+            timers = timers_in(record)
+            after = timers.stream
+            yield timers

@@ -1,0 +1,219 @@
+"""The contract of timers, for every repository, the client and the blocking forms.
+
+Each test has streams of its own, so the tests can share a store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.errors import (
+    InvalidRequest,
+    MarkRefused,
+    NotFound,
+    StreamDeleted,
+    TimerFired,
+    TooLarge,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import BINARY, Event, NewEvent
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.timers import TIMER_BYTES_MAX, TIMERS_MAX, Timer
+from allsource.storage.model.times import as_microseconds
+from tests.waiting import DEADLINE_S
+
+NOW, SOON, NEVER = timedelta(0), timedelta(milliseconds=30), timedelta(days=900)
+
+
+def timer(name: str, due: datetime | timedelta = NEVER, data: object = None, **options: Any) -> Timer:
+    return Timer(name, due, NewEvent.json("Due", name if data is None else data), **options)
+
+
+def event(type_: str = "Placed") -> NewEvent:
+    return NewEvent.json(type_)
+
+
+async def names(api: Any, stream: str) -> list[str]:
+    return [pending.name for pending in await api.timers(stream)]
+
+
+async def stored(api: Any, stream: str) -> list[Event]:
+    try:
+        return [each async for each in api.stream(stream)]
+    except NotFound:
+        return []
+
+
+async def after_firing(api: Any, stream: str, *remaining: str) -> list[Event]:
+    """The stream's events, once only these of its timers are pending."""
+    async with asyncio.timeout(DEADLINE_S):
+        while await names(api, stream) != list(remaining):  # noqa: ASYNC110 (it polls a store)
+            await asyncio.sleep(0.01)
+    return await stored(api, stream)
+
+
+class TimerContract:
+    """A part of `CallsContract`."""
+
+    @pytest.fixture
+    def order(self) -> str:
+        return f"{{{uuid4().hex}}}order"
+
+    async def test_a_timer_appends_its_event_when_it_is_due(self, api: Any, order: str) -> None:
+        late = NewEvent("Late", b"\xff\x00", b'{"by": "clock"}', BINARY)
+        distant = datetime(2300, 1, 1, tzinfo=UTC)
+        placed = await api.append(order, event(), timers=[Timer("b", distant, late, ["x:1"]), timer("a")])
+        first, second = await api.timers(order)
+        assert (first.name, first.due_us) == ("a", placed.timestamp_us + NEVER // timedelta(microseconds=1))
+        assert (second.stream, second.name, second.due, second.labels) == (order, "b", distant, ("x:1",))
+        assert second.event[1:] == late[1:]
+
+        moved = await api.append(order, [], timers=[Timer("b", SOON, late, ["x:1"])])
+        _, fired = await after_firing(api, order, "a")
+        assert NewEvent.again(fired)[1:] == late[1:]
+        assert (fired.version, fired.tag_number, fired.labels) == (2, 2, ("x:1",))
+        assert fired.timestamp_us >= moved.timestamp_us + 30_000
+
+    async def test_timers_take_no_positions_and_create_no_stream(self, api: Any, order: str) -> None:
+        first = await api.append(order, event(), timers=[timer("a")])
+        alone = await api.append(f"{order}-2", [], timers=[timer("a")])
+        second = await api.append(order, event(), cancel_timers=["a"])
+        assert (alone.streams, second.first_position) == ((), first.last_position + 1)
+        assert [info.stream for info in await api.list_streams(prefix=order)] == [order]
+        assert not [info for info in await api.list_streams(prefix="$") if "timer" in info.stream]
+        assert [each[:2] async for each in api.scan_timers(prefix=order)] == [(f"{order}-2", "a")]
+
+    async def test_overdue_timers_fire_by_due_time_after_their_append(self, api: Any, order: str) -> None:
+        shared, past = NewEvent.json("Due"), datetime(2001, 1, 1, tzinfo=UTC)
+        timers = [timer("third", NOW), timer("second", past + SOON), timer("first", past)]
+        result = await api.append(
+            order, [], timers=[*timers, Timer("x", NOW, shared), Timer("y", NOW, shared)]
+        )
+        fired = await after_firing(api, order)
+        assert [each.json() for each in fired] == ["first", "second", "third", None, None]
+        assert len({each.id for each in fired}) == 5
+        assert min(each.timestamp_us for each in fired) > result.timestamp_us > as_microseconds(past)
+
+    async def test_a_cancelled_timer_does_not_fire(self, api: Any, order: str) -> None:
+        await api.append(order, event(), timers=[timer("payment"), timer("other")])
+        await api.append(order, event("Paid"), cancel_timers=["payment", "never set"])
+        await api.append(order, [], cancel_timers=["payment"])
+        assert await names(api, order) == ["other"]
+
+    async def test_cancelling_a_fired_timer_rejects_the_whole_append(self, api: Any, order: str) -> None:
+        await api.append(order, event(), timers=[timer("payment", NOW), timer("other")])
+        before = await after_firing(api, order, "other")
+        for events in (event("Paid"), []):
+            with pytest.raises(TimerFired) as raised:
+                await api.append(order, events, cancel_timers=["other", "payment"], timers=[timer("new")])
+            assert (raised.value.details["stream"], raised.value.details["names"]) == (order, ["payment"])
+        assert await after_firing(api, order, "other") == before
+        await api.append(order, [], timers=[timer("payment")])  # the name now stands for a new timer
+        await api.append(order, [], cancel_timers=["payment"])
+        assert await names(api, order) == ["other"]
+
+    async def test_a_rejected_append_changes_no_timer(self, api: Any, order: str) -> None:
+        await api.append(order, event(), timers=[timer("a")])
+        for events in (event(), []):
+            with pytest.raises(WrongExpectedVersion):
+                await api.append(order, events, 7, timers=[timer("b")], cancel_timers=["a"])
+        assert await names(api, order) == ["a"]
+        await api.append_many(
+            [
+                StreamAppend(order, [], 1, cancel_timers=["a"]),
+                StreamAppend(f"{order}-2", [], timers=[timer("b")]),
+            ]
+        )
+        assert (await names(api, order), await names(api, f"{order}-2")) == ([], ["b"])
+
+    @pytest.mark.parametrize("count", [0, 1], ids=["alone", "with an event"])
+    async def test_a_retry_does_not_set_a_timer_again(self, api: Any, order: str, count: int) -> None:
+        events, timers = [event()] * count, [timer("fires", NOW), timer("is cancelled")]
+        assert not (await api.append(order, events, timers=timers)).duplicate
+        await api.append(order, [], cancel_timers=["is cancelled"])
+        before = await after_firing(api, order)
+        assert (await api.append(order, events, timers=timers)).duplicate
+        assert await after_firing(api, order) == before
+        await api.append(order, event(), timers=timers[:1])  # a new append may use the same `Timer`
+        assert len(await after_firing(api, order)) == count + 3
+
+    async def test_timers_are_not_dropped_because_their_marks_are_in_place(
+        self, api: Any, order: str
+    ) -> None:
+        marks, timers = [(order, 5, 1)], [timer("a")]
+        await api.append(order, [], timers=timers, marks=marks)
+        assert (await api.append(order, [], timers=timers, marks=marks)).duplicate
+        with pytest.raises(MarkRefused):
+            await api.append(order, [], timers=[timer("b")], marks=marks)
+        assert (await api.read_mark(partition_of(order), order)).position == 5
+
+    async def test_deleting_or_erasing_a_stream_cancels_its_timers(self, api: Any, order: str) -> None:
+        await api.append(order, [event(), event()], timers=[timer("a")])
+        await api.truncate(order, 2)
+        await api.erase(order, [2])
+        assert await names(api, order) == ["a"]
+        await api.erase(order)
+        assert await names(api, order) == []
+        await api.append(order, [], timers=[timer("b")])
+        await api.delete(order)
+        assert await names(api, order) == []
+        await api.append(order, [], timers=[timer("reopens", NOW)])
+        assert [each.version for each in await after_firing(api, order)] == [3]
+        await api.delete(order, forever=True)
+        with pytest.raises(StreamDeleted):
+            await api.append(order, [], timers=[timer("c")])
+
+    @pytest.mark.parametrize("operation", ["delete", "erase"])
+    async def test_a_stream_with_only_timers_can_be_removed(
+        self, api: Any, order: str, operation: str
+    ) -> None:
+        await api.append(order, [], timers=[timer("a")])
+        with pytest.raises(NotFound):
+            await api.delete(order, forever=True)
+        await getattr(api, operation)(order)
+        assert await names(api, order) == []
+        await api.append(order, event(), "no_stream")
+        assert [(each.version, each.erased) for each in await stored(api, order)] == [(1, False)]
+
+    async def test_invalid_timers_are_rejected(self, api: Any, order: str) -> None:
+        large = "x" * (TIMER_BYTES_MAX // 2)
+        await api.append(order, [], timers=[timer(str(number)) for number in range(TIMERS_MAX)])
+        await api.append(f"{order}-2", [], timers=[timer("large", data=large)])
+        for error, stream, timers in (
+            (TooLarge, order, [timer("one more")]),
+            (TooLarge, f"{order}-2", [timer("also large", data=large)]),
+            (InvalidRequest, order, [timer("1"), timer("1")]),
+            (InvalidRequest, order, [timer("1", timedelta.max)]),
+            (InvalidRequest, "$group/billing", [timer("1")]),
+        ):
+            with pytest.raises(error):
+                await api.append(stream, [], timers=timers)
+        elsewhere = next(name for name in "abc" if partition_of(name) != partition_of(order))
+        with pytest.raises(InvalidRequest):
+            await api.append_many(
+                [(order, event(), "any"), StreamAppend(elsewhere, [], timers=[timer("a")])]
+            )
+        assert len(await api.timers(order)) == TIMERS_MAX
+        await api.delete(order)
+
+    async def test_a_cancellation_that_races_with_the_firing_has_one_outcome(
+        self, api: Any, order: str
+    ) -> None:
+        async def pay(number: int) -> None:
+            stream = f"{order}-{number}"
+            await api.append(stream, event(), timers=[timer("payment", SOON)])
+            await asyncio.sleep(number * 0.01)
+            try:
+                await api.append(stream, event("Paid"), cancel_timers=["payment"])
+                outcome = "Paid"
+            except TimerFired:
+                outcome = "Due"
+            assert [each.type for each in await after_firing(api, stream)] == ["Placed", outcome]
+
+        await asyncio.gather(*map(pay, range(12)))
