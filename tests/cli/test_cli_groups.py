@@ -179,6 +179,19 @@ def test_a_failed_group_is_shown_with_its_error_until_the_event_is_skipped(node,
     assert groups("list", "--json") == "[]\n"
 
 
+def test_an_ordered_group_is_shown_as_such(node, groups):
+    with node.blocking_client() as client:
+        client.append("b-1", NewEvent.json("T"))
+        member = client.consumer("view", prefix=["a-", "b-"], ordered=True)(lambda *_: member.stop())
+        member.run()
+    header, row = groups("list").splitlines()
+    assert (header.split()[-1], row.split()[-1]) == ("ordered", "yes")
+    assert all(text in groups("show", "view") for text in ("ordered", "'a-', 'b-'"))
+    shown = json.loads(groups("show", "view", "--json"))
+    assert (shown["ordered"], shown["filter"]["prefixes"]) == (True, ["a-", "b-"])
+    groups("delete", "view", "--yes")
+
+
 def _until(condition: Callable[[], bool]) -> bool:
     """Whether the condition holds within a minute."""
     waiting = threading.Event()

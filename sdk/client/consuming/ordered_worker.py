@@ -127,8 +127,9 @@ class OrderedWorker:
         options, partitions = self._options, self._partitions
         cursor = {partition.source: partition.progress.position + 1 for partition in partitions}
         after = write_cursor(cursor, {partition.source: partition.lineage for partition in partitions})
+        selection = options.selection._replace(ordered=True)
         events = OrderedSubscription(
-            self._access.feed, options.selection, after=after, on_deleted=options.on_deleted
+            self._access.feed, selection, after=after, on_deleted=options.on_deleted
         )
         events.held_bytes_max = options.prefetch_bytes
         async with events:

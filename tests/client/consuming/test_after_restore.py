@@ -215,9 +215,14 @@ async def restore_to_scavenged_time(cluster, projection, monkeypatch):
     projection.applied.clear()
 
 
-@pytest.mark.parametrize(("start", "repeated"), [("beginning", [0, 1]), ("end", [1])])
-async def test_a_group_never_moves_forward_in_scavenged_history(cluster, monkeypatch, start, repeated):
-    projection = Projection(cluster, start=start)
+@pytest.mark.parametrize(
+    ("start", "ordered", "repeated"),
+    [("beginning", False, [0, 1]), ("end", False, [1]), ("end", True, [1])],
+)
+async def test_a_group_never_moves_forward_in_scavenged_history(
+    cluster, monkeypatch, start, ordered, repeated
+):
+    projection = Projection(cluster, start=start, ordered=ordered)
     await restore_to_scavenged_time(cluster, projection, monkeypatch)
     await projection.catch_up()
     assert projection.applied == [*repeated, 2]

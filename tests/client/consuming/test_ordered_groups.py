@@ -14,8 +14,10 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.client.consuming import consumer, partition_worker
+from allsource.client.feed import ClientFeed
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.pages import ReadPartition
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
@@ -75,6 +77,23 @@ async def test_foreign_keys_hold_in_a_replay_live_and_after_a_takeover(client, m
             assert (await caught_up(client)).members == (second.member,)
     assert max(map(len, model.calls)) == max(batch, 1)
     assert any(len({event.partition for event in call}) > 1 for call in model.calls) == bool(batch)
+
+
+async def test_no_replica_stands_in_for_a_missing_leader(client, model, monkeypatch):
+    """A replica may lack a cause."""
+    await write_chains(client, range(5))
+    poll, refused = ClientFeed._poll, []
+
+    async def without_a_leader(self, partition, read):
+        if isinstance(read, ReadPartition) and partition == 2 and not read.waits and len(refused) < 3:
+            refused.append(read.local)
+            raise Unavailable("this partition has no leader")
+        return await poll(self, partition, read)
+
+    monkeypatch.setattr(ClientFeed, "_poll", without_a_leader)
+    async with running(model.member(client)):
+        await until(lambda: model.names == names_of(range(5)))
+    assert refused == [False] * 3
 
 
 async def test_a_replaced_member_cannot_commit(client, model):

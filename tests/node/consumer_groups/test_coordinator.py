@@ -247,3 +247,18 @@ def test_groups_without_heartbeats_free_their_slots(monkeypatch: pytest.MonkeyPa
     node.now = SESSION_US + 1
     node.beat("other", "ada")
     assert len(node.host._groups) == 1
+
+
+def test_one_member_of_an_ordered_group_keeps_all_partitions_until_it_is_silent() -> None:
+    everything = tuple(range(8))
+
+    def beat(name: str, holds: tuple[int, ...], now: int) -> tuple[int, ...]:
+        return group.beat(name, holds, now, is_ordered=True).partitions
+
+    group = GroupCoordinator(8, 0, is_new=True)
+    assert [beat(name, (), 0) for name in "bac"] == [everything, (), ()]
+    group = GroupCoordinator(8, 0, is_new=False)  # after a failover, a standby is heard first
+    assert [beat("a", (), 0), beat("b", everything, SECOND)] == [(), everything]
+    shares = {now: beat("a", (), now) for now in range(2 * SECOND, SESSION_US + 3 * SECOND, SECOND)}
+    assert [now for now, share in shares.items() if share] == [SESSION_US + 2 * SECOND]
+    assert beat("b", everything, max(shares)) == ()

@@ -107,6 +107,16 @@ def link(position, kind=groups.PARKED):
     return NewEvent.json(kind, {"position": position, "stream": "s", **facts})
 
 
+async def test_an_ordered_group_is_shown_with_its_prefixes(api, client):
+    async def ignore(event, context): ...
+
+    await client.append("s", NewEvent.json("T"))
+    async with Running() as running:
+        running.start(client.consumer("g", prefix=["s", "t"], ordered=True)(ignore))
+        shown = await api.until("/g", status="running", ordered=True, lag=0)
+    assert shown["filter"]["prefixes"] == ["s", "t"]
+
+
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
 async def test_a_group_is_shown_as_the_client_sees_it_and_skip_gets_past_its_failure(
     api, client, consistency
