@@ -139,7 +139,7 @@ class NewEvent(rawjson.Item):
     metadata_encoding: _Encoding | UnsetType = UNSET
 
 
-class TimerEvent(NewEvent):
+class NewTimerEvent(NewEvent):
     """The event that a timer appends."""
 
     def __post_init__(self) -> None:
@@ -150,7 +150,7 @@ class NewTimer(rawjson.Option):
     """A timer, which appends its event to the stream when it is due. It has either `due` or `delay_ms`."""
 
     name: _TimerName
-    event: TimerEvent
+    event: NewTimerEvent
     due: _Due | UnsetType = UNSET
     delay_ms: _Delay | UnsetType = UNSET
     labels: _Labels | UnsetType = UNSET

@@ -176,7 +176,7 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
         if shape.__name__ in schemas:
             schemas[shape.__name__]["properties"]["events"]["maxItems"] = limits.append_events_max
             schemas[shape.__name__] |= does_something(may_check=shape is json_bodies.StreamAppend)
-    for kind in (json_bodies.NewEvent, json_bodies.TimerEvent):
+    for kind in (json_bodies.NewEvent, json_bodies.NewTimerEvent):
         if event := schemas.get(kind.__name__):
             event["allOf"] = [in_base64("data", "encoding"), in_base64("metadata", "metadata_encoding")]
     if timer := schemas.get(json_bodies.NewTimer.__name__):
