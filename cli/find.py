@@ -1,10 +1,11 @@
-"""The commands that select events by label: `find`, and `erase --label`."""
+"""The commands that select events by label or id: `find`, and `erase --label`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import aclosing
 from datetime import datetime
+from uuid import UUID
 
 import click
 
@@ -13,7 +14,8 @@ from allsource.cli.options import LABEL, NOTHING_CHANGED, TAG, confirm, json_opt
 from allsource.cli.output import echo, echo_json, note, say
 from allsource.cli.show import event_json, stream_line
 from allsource.cli.targets import Target, target_options
-from allsource.client import LabelErasure
+from allsource.client import Event, LabelErasure, NotFound
+from allsource.client.client import search_id
 from allsource.storage.model.printable import pluralize, printable
 
 PREVIEW_STREAMS = 20
@@ -24,6 +26,7 @@ _EXAMPLES = """
 Examples:
   allsource find --label correlation:8f2c
   allsource find --label customer:7 --type OrderPaid --backward --limit 10
+  allsource find --id 0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c
 """
 
 
@@ -34,9 +37,9 @@ Examples:
     "labels",
     type=LABEL,
     multiple=True,
-    required=True,
     help="Only events with this label; if repeated, with all of them.",
 )
+@click.option("--id", "id_", type=click.UUID, help="In place of --label: the event with this id.")
 @click.option("--tag", type=TAG, help="Only events of streams with this {tag}.")
 @click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
 @click.option("--not-type", "not_types", multiple=True, help="No events of this type; repeatable.")
@@ -49,6 +52,7 @@ Examples:
 def find(
     target: Target,
     labels: tuple[str, ...],
+    id_: UUID | None,
     tag: str | None,
     types: tuple[str, ...],
     not_types: tuple[str, ...],
@@ -63,8 +67,19 @@ def find(
 
     Each line shows an event's stream, version, time, type, data and labels. Only the streams that you may
     read are searched. The command fails if a partition is unavailable.
+
+    --id finds the first event of an append, and any recent event, at once. Another id takes a scan of the
+    store. The exit status is 1 if there is no such event.
     """
     show = event_json if as_json else stream_line
+    if id_ is not None:
+        if labels or tag or types or not_types or since or until or limit or backward:
+            raise click.UsageError("--id cannot be combined with --label or with a filter")
+        for event in run_loop(_with_id(target, id_, local=local)):
+            echo(show(event))
+        return 0
+    if not labels:
+        raise click.UsageError("specify --label or --id")
 
     async def print_events() -> None:
         async with target.connect() as client:
@@ -85,6 +100,19 @@ def find(
 
     run_loop(print_events())
     return 0
+
+
+async def _with_id(target: Target, id_: UUID, *, local: bool) -> list[Event]:
+    """The events with this id. A scan reports its progress in steps of a tenth."""
+    reported = -1
+    async with target.connect() as client, aclosing(search_id(client, id_.bytes, local=local)) as steps:
+        async for search in steps:
+            if search.events:
+                return search.events
+            if search.place and (tenths := int(10 * search.progress)) > reported:
+                note(f"the index does not have this id; scanning the store: {10 * tenths}%")
+                reported = tenths
+    raise NotFound(f"no event that you may read has the id {id_}; deleted events are not searched")
 
 
 def erase_by_label(

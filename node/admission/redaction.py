@@ -114,7 +114,9 @@ def _readable_events(user: User, outcome: Result | AllsourceError) -> Result | A
         for piece in outcome.slices
         if _may_read(user.rights, piece.stream) or refusal(user, ReadStream(piece.stream)) is None
     ]
-    return outcome._replace(slices=tuple(slices))
+    kept = {piece.first_position for piece in slices}
+    labels = tuple([row for row in outcome.labels if row[0] in kept])
+    return outcome._replace(slices=tuple(slices), labels=labels)
 
 
 def _readable_timers(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:

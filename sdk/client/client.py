@@ -50,11 +50,13 @@ from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.handshake_frames import WireLimits
+from allsource.cluster.protocol.id_search import IdSearch
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ClusterView,
     DescribeCluster,
+    FindEventId,
     Lag,
     ListStreams,
     MarkState,
@@ -989,6 +991,14 @@ class Client:
             raise ClientClosed("this client is not open: use `async with`, or `await client.open()`")
         self._dispatcher.check_usable()
         return self._dispatcher
+
+
+async def search_id(client: Client, event_id: bytes, *, local: bool) -> AsyncGenerator[IdSearch, None]:
+    """Search the store for an event id, and yield the state of the search after each step."""
+    search = IdSearch(FindEventId(0, event_id, local=local), client._partition_count())
+    while questions := search.questions():
+        search.answered(await asyncio.gather(*(client._fetch(each, PartitionPage) for each in questions)))
+        yield search
 
 
 async def limits_of(client: Client) -> WireLimits:

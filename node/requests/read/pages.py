@@ -95,7 +95,9 @@ class Pages(LogReader):
         lookup = IdLookup(self._log, page, partition, bound, request.event_id)
         last = self.last_position(partition, bound)
         next_from = lookup.scan(min(position, last)) if position else lookup.first_page(last)
-        return PartitionPage(partition, last, next_from, False, tuple(page.slices))
+        return PartitionPage(
+            partition, last, next_from, False, tuple(page.slices), labels=tuple(page.labels)
+        )
 
     def _timers(self, request: ReadTimers, bound: int) -> TimersPage:
         log, partition, next_after = self._log, request.partition, ""

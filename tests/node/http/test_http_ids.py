@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,15 @@ import aiohttp
 import pytest
 
 from allsource.client import Client, NewEvent
+from allsource.cluster.protocol.requests import ChunkSlice, FindEventId, PartitionPage
 from allsource.config.schema import AuthSettings
+from allsource.node.admission.redaction import redacting
+from allsource.node.admission.users import User
+from allsource.storage.model.chunks import pack_events
 from allsource.storage.reading import ids
+from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
+from tests.support.imports import Commands
 from tests.support.nodes import Nodes, settings_in
 
 USERS = {
@@ -31,7 +38,7 @@ class Store:
 
     async def append(self, stream: str, count: int, data: Any = 1) -> list[UUID]:
         events = [NewEvent.json("T", data) for _ in range(count)]
-        await self.client.append(stream, events)
+        await self.client.append(stream, events, labels=[f"of {stream}"])
         return [UUID(bytes=event.id) for event in events]
 
     async def steps(self, id_: UUID, user: str = "ada") -> list[dict[str, Any]]:
@@ -103,6 +110,33 @@ async def test_a_caller_finds_only_what_it_may_read(store: Store) -> None:
         found = [place for id_ in appended.values() for place in await store.find(id_, user)]
         assert found == [(stream, 2) for stream in readable]
     assert await store.steps(appended["invoice-1"], "orders") == await store.steps(uuid4(), "orders")
+    [found] = (await store.steps(appended["order-1"], "orders"))[-1]["events"]
+    assert found["labels"] == ["of order-1"]
+
+
+def test_the_labels_of_a_hidden_event_stay_on_the_node() -> None:
+    [chunk] = pack_events([NewEvent.json("T")])
+    piece = ChunkSlice("invoice-1", 1, 1, 0, 1, 0, 1, chunk)
+    page = PartitionPage(0, 1, 0, False, (piece,), labels=((1, ("private",)),))
+    sent: list[Any] = []
+    redacting(User("orders", grants=tuple(USERS["orders"])), FindEventId(0, bytes(16)), sent.append)(page)
+    assert sent == [PartitionPage(0, 1, 0, False, ())]
+
+
+def test_the_command_scans_and_fails_if_there_is_no_such_event(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ids, "WORK_BYTES", 1)
+    events = [NewEvent.json("T", number) for number in range(8)]
+    wanted = UUID(bytes=events[1].id)
+    with MemoryNode(partitions=2) as node, node.blocking_client() as client:
+        for first in range(0, 8, 2):
+            client.append("s", events[first : first + 2])
+        cli = Commands(node, tmp_path, capsys)
+        status, printed = cli("find", "--id", wanted, "--json")
+        assert (status, json.loads(printed.splitlines()[0])["version"]) == (0, 2)
+        assert cli("find", "--id", uuid4())[0] == 1
+        assert cli("find", "--id", wanted, "--label", "a")[0] == cli("find")[0] == 2
 
 
 async def test_an_erased_event_is_found_and_a_deleted_one_is_not(store: Store) -> None:
