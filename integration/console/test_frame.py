@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 
 from integration.console.nodes import Nodes
 
-SECTIONS = ["Overview", "Timeline", "Streams", "Groups", "Operations"]
+SECTIONS = ["Overview", "Timeline", "Streams", "Events", "Groups", "Operations"]
 
 FOLLOW = """async (stream) => {
     const api = await import("./lib/api.js");
@@ -110,16 +110,21 @@ def test_no_node_has_the_hue_of_a_warning_or_an_error(modules: Page, scheme: str
 
 def test_no_view_scrolls_sideways_in_a_narrow_window(page: Page, cluster: Nodes) -> None:
     stream = "narrow-" + "w" * 120
-    cluster.append(stream, {"type": "T" * 200, "data": {"text": "x" * 500}})
+    event, labels = {"type": "T" * 200, "data": {"text": "x" * 500}}, [letter * 128 for letter in "abc"]
+    timer = {"name": "n" * 128, "due": "2999-01-01T00:00:00Z", "event": event, "labels": labels}
+    path = f"/v1/streams/{stream}/events"
+    assert cluster.call("POST", path, {"events": [event], "labels": labels, "timers": [timer]})[0] == 201
     page.set_viewport_size({"width": 390, "height": 800})
     tabs = ("membership", "retention", "scavenging", "backups", "audit", "delete")
-    routes = ["/", "/timeline", "/streams?prefix=narrow-", f"/stream?id={stream}", "/groups"]
+    routes = ["/", "/timeline", "/streams?prefix=narrow-", f"/stream?id={stream}&open=1", "/groups"]
+    routes += ["/events", f"/find?label={labels[0]}", "/id", "/timers"]
     for route in [*routes, *(f"/operations?tab={tab}" for tab in tabs)]:
         page.goto(cluster.url(route))
         page.evaluate("new Promise(requestAnimationFrame)")  # after the `hashchange` event
         expect(page.get_by_role("heading", level=1)).to_be_visible()
         expect(page.locator(".loading:visible")).to_have_count(0)
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, route
+    assert cluster.call("POST", path, {"cancel_timers": [timer["name"]]})[0] == 201
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])

@@ -31,7 +31,7 @@ class Worker:
 
 
 @contextmanager
-def working(page, nodes, group, prefix, broken=(), poison="park"):
+def working(page, nodes, group, prefix, broken=(), poison="park", **options):
     """Run a member of the group, which follows the streams with this prefix."""
     worker, stack = Worker(broken), AsyncExitStack()
 
@@ -40,7 +40,9 @@ def working(page, nodes, group, prefix, broken=(), poison="park"):
         client = await stack.enter_async_context(
             Client(addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S)
         )
-        consumer = client.consumer(group, prefix=prefix, retry=Backoff(1), poison=poison)(worker.handle)
+        consumer = client.consumer(group, prefix=prefix, retry=Backoff(1), poison=poison, **options)(
+            worker.handle
+        )
         running = asyncio.create_task(consumer.run())
 
         @stack.push_async_callback
@@ -252,3 +254,11 @@ def test_the_example_program_starts_a_group_that_an_operator_can_only_view(page,
 def test_a_user_without_a_grant_on_groups_is_told_what_is_missing(page, secured, sign_in):
     sign_in(secured.add_user("groups-reader", {"roles": ["read"]}), "/groups")
     expect(page.get_by_role("main")).to_contain_text("needs the role consume or ops")
+
+
+def test_an_ordered_group_is_shown_as_such(page, cluster):
+    with working(page, cluster, "in-order", "in-order-", ordered=True):
+        page.goto(cluster.url("/groups?prefix=in-order"))
+        expect(page.get_by_role("row").filter(has_text="in-order")).to_contain_text("Ordered")
+        page.get_by_role("link", name="in-order").click()
+        expect(page.get_by_text("one member handles all partitions")).to_be_visible()

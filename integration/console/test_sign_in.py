@@ -64,7 +64,7 @@ def test_a_reader_sees_only_the_sections_that_it_may_use(
     token = secured.add_user("narrow", {"roles": ["read"], "streams": ["order-*"]})
     sign_in(token, "/operations?tab=audit")
     links = page.get_by_role("navigation", name="Main").get_by_role("link")
-    expect(links).to_have_text(["Overview", "Timeline", "Streams"])
+    expect(links).to_have_text(["Overview", "Timeline", "Streams", "Events"])
     expect(page.get_by_text("no access")).to_be_visible()
 
 

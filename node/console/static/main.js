@@ -6,6 +6,7 @@ import { sleep } from "./lib/poll.js";
 import { current, href, onNavigate } from "./lib/router.js";
 import { allowsAnonymous, me, signOut, start } from "./lib/session.js";
 import { card, empty, errorBox, loading, page } from "./lib/ui.js";
+import * as events from "./views/events.js";
 import * as groups from "./views/groups.js";
 import * as operations from "./views/operations.js";
 import * as overview from "./views/overview.js";
@@ -14,7 +15,7 @@ import * as streams from "./views/streams.js";
 import * as timeline from "./views/timeline.js";
 
 const RETRY_MS = 2000;
-const ROUTES = new Map([overview, timeline, streams, groups, operations].flatMap((view) => Object.entries(view.routes)));
+const ROUTES = new Map([overview, timeline, streams, events, groups, operations].flatMap((view) => Object.entries(view.routes)));
 
 const main = document.getElementById("main");
 let view = new AbortController();

@@ -15,6 +15,7 @@ const SECTIONS = [
   { label: "Overview", paths: ["/"] },
   { label: "Timeline", paths: ["/timeline"] },
   { label: "Streams", paths: ["/streams", "/stream", "/tag", "/partition", "/live"], roles: ["read", "append", "delete", "ops"] },
+  { label: "Events", paths: ["/events", "/find", "/id", "/timers"], roles: ["read", "ops"] },
   { label: "Groups", paths: ["/groups", "/group"], roles: ["consume", "ops"] },
   { label: "Operations", paths: ["/operations"], roles: ["ops", "admin", "delete"] },
 ];

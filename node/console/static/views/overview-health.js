@@ -26,6 +26,7 @@ export const LAG_MAX = 1000;
 /** The thresholds of the alerts AllsourceConsumerGroupLagging and AllsourceBackupOld. */
 const GROUP_LAG_MAX = 10_000;
 const BACKUP_AGE_MS_MAX = 26 * 3_600_000;
+const TIMER_LATE_MS_MAX = 60_000;
 const GROUP_WARNINGS_MAX = 5;
 
 const STATUS = "allsource cluster status";
@@ -71,7 +72,7 @@ export function lagOf(node, partitions) {
 export function warningsOf(cluster, partitions, checks) {
   const rules = [
     leaderless, fullDisks, absentNodes, damagedReplicas, laggingNodes, clocks, security, suspension, holds,
-    consumerGroups, backups, moves, lastResort,
+    overdueTimers, consumerGroups, backups, moves, lastResort,
   ];
   return rules
     .flatMap((rule) => rule(cluster, partitions, checks))
@@ -251,6 +252,12 @@ function holds(cluster) {
       { text: "If the group is abandoned, delete it:", command: about("delete", group) },
     ].filter(Boolean),
   }));
+}
+
+function overdueTimers({ timers }) {
+  if (!(timers?.late_ms > TIMER_LATE_MS_MAX)) return [];
+  const text = "A timer fires when its partition accepts appends. To list the pending timers:";
+  return { level: "warn", title: `Timers are overdue by up to ${duration(timers.late_ms)}`, steps: [{ text, command: "allsource timers" }] };
 }
 
 function consumerGroups(cluster, partitions, { groups }) {

@@ -75,7 +75,10 @@ function searchForm(prefix) {
 function groupTable(groups) {
   if (!groups.length) return empty("No group matches", h("a", { href: href("/groups") }, "Show all groups"));
   return table(COLUMNS, groups.map((group) => [
-    h("a", { class: "group-name", href: href("/group", { id: group.group }) }, name(group.group)),
+    [
+      h("a", { class: "group-name", href: href("/group", { id: group.group }) }, name(group.group)),
+      group.ordered && h("div", { class: "hint" }, "Ordered"),
+    ],
     statusBadge(group.status),
     count(group.lag),
     sparkline(record(group)),

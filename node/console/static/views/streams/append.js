@@ -5,6 +5,7 @@ import { count } from "../../lib/format.js";
 import { current, go } from "../../lib/router.js";
 import { can } from "../../lib/session.js";
 import { button, copyButton, dialog, errorBox, field, notice, toast } from "../../lib/ui.js";
+import { namesIn } from "./filters.js";
 import { canAppend } from "./grants.js";
 import { curl, pythonAppend } from "./snippets.js";
 
@@ -15,11 +16,12 @@ import { curl, pythonAppend } from "./snippets.js";
  * @property {string} data JSON text, or base64 if `isBinary`.
  * @property {boolean} isBinary
  * @property {string} metadata JSON text, or "" for none.
+ * @property {string[]} labels
  * @property {string} id
  * @property {string|number} expected
  */
 
-const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
+export const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/i;
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 
 /** Open the dialog, with `stream` as the initial name. */
@@ -31,6 +33,7 @@ export function openAppend(stream) {
     data: text("textarea", { rows: 6, value: "{}" }),
     isBinary: h("input", { type: "checkbox" }),
     metadata: text("textarea", { rows: 2 }),
+    labels: text("input", { dir: "auto" }),
     expected: text("input", { value: "any" }),
     id: text("input", { value: newUuid(), class: "mono" }),
   };
@@ -77,6 +80,7 @@ export function openAppend(stream) {
       field("Data", inputs.data),
       field("The data is binary, written in base64", inputs.isBinary),
       field("Metadata", inputs.metadata, "JSON, or empty for none."),
+      field("Labels", inputs.labels, "Comma-separated, or empty for none."),
       h("div", { class: "pair" },
         field("Expected version", inputs.expected, "any, no_stream, exists, or a version."),
         field("Event id", inputs.id, "A retry with the same id stores nothing new.")),
@@ -104,6 +108,7 @@ function draftOf(inputs) {
     data: isBinary ? inputs.data.value.replace(/\s/g, "") : inputs.data.value.trim(),
     isBinary,
     metadata: metadata === "null" ? "" : metadata,
+    labels: namesIn(inputs.labels.value),
     id: inputs.id.value.trim(),
     expected: /^\d{1,15}$/.test(expected) ? Number(expected) : expected,
   };
@@ -129,14 +134,15 @@ function problemOf({ stream, type, data, isBinary, metadata, id, expected }) {
 }
 
 /** The request for a valid draft. The JSON text goes into the body as typed, so no digit or key changes. */
-function requestOf({ stream, type, data, isBinary, metadata, id, expected }) {
+function requestOf({ stream, type, data, isBinary, metadata, labels, id, expected }) {
   const members = [
     `"id":"${id}"`,
     `"type":${JSON.stringify(type)}`,
     isBinary ? `"encoding":"base64","data":"${data}"` : `"data":${data}`,
     ...(metadata ? [`"metadata":${metadata}`] : []),
   ];
-  const body = `{"expected_version":${JSON.stringify(expected)},"events":[{${members.join(",")}}]}`;
+  const labelled = labels.length ? `"labels":${JSON.stringify(labels)},` : "";
+  const body = `{"expected_version":${JSON.stringify(expected)},${labelled}"events":[{${members.join(",")}}]}`;
   return { path: "/v1/streams/-/events", query: { id: stream }, body };
 }
 

@@ -12,6 +12,7 @@ import { sourceLink } from "./links.js";
 import { liveCard } from "./live.js";
 import { pageCard } from "./pages.js";
 import { Source } from "./source.js";
+import { streamTimers } from "./timers.js";
 
 /** @param {"stream"|"tag"|"partition"} kind */
 export function renderEvents(kind, root, params, signal) {
@@ -35,6 +36,7 @@ export function renderEvents(kind, root, params, signal) {
   const selection = validSelection(params, content, href(`/${kind}`, { id }));
   if (!selection) return;
   const filters = { id, prefix: source.prefix || null, type: selection.types };
+  if (kind === "stream" && !id.startsWith("$")) content.append(streamTimers(id, signal));
   content.append(
     tabs([
       { id: "pages", label: "Browse", href: href(`/${kind}`, filters) },
@@ -79,7 +81,7 @@ function backLink(prefix) {
 }
 
 /** The URL's selection. If it is invalid, says so in `content` and returns null. */
-function validSelection(params, content, reset) {
+export function validSelection(params, content, reset) {
   try {
     return selectionOf(params);
   } catch (error) {
@@ -89,7 +91,7 @@ function validSelection(params, content, reset) {
 }
 
 /** With `params`, offers the same view for each prefix that the user may read. */
-function denied(params, path) {
+export function denied(params, path) {
   const prefixes = params ? granted("read", "streams").prefixes : [];
   const links = prefixes.map((prefix) => [" ", h("a", { href: href(path, { ...params, prefix }) }, name(prefix))]);
   const hint = links.length ? ["You can read the streams that begin with:", links] : "Ask an operator for the role read.";

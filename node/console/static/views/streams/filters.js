@@ -39,11 +39,11 @@ export function selectionOf(params) {
 
 /**
  * The filter form. A live view has no order, times or starting point.
- * @param {object} options `unit` names the numbers, and `hasPrefix` adds a field for a prefix of stream names.
+ * @param {object} options `unit` names the numbers, if the events have common ones. `hasPrefix` adds a field for a
+ *   prefix of stream names.
  */
 export function filterForm(params, { unit, isLive, hasPrefix }) {
   const { types, since, until, from, isOldestFirst } = selectionOf(params);
-  const text = (attrs) => h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", dir: "auto", ...attrs });
   const local = (value) => h("input", {
     type: "datetime-local",
     step: 1,
@@ -51,8 +51,8 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
     value: value && time(value, { date: true }).replace(" ", "T"),
   });
   const inputs = {
-    prefix: text({ value: params.get("prefix") }),
-    type: text({ value: typesText(types), placeholder: "Comma-separated" }),
+    prefix: textInput({ value: params.get("prefix") }),
+    type: textInput({ value: namesText(types), placeholder: "Comma-separated" }),
     since: local(since),
     until: local(until),
     from: h("input", { type: "number", min: 1, max: 10 ** 15 - 1, value: from }),
@@ -73,7 +73,7 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
     go(current().path, {
       ...kept,
       prefix: inputs.prefix.value || null,
-      type: isChanged("type") ? typesIn(inputs.type.value) : types,
+      type: isChanged("type") ? namesIn(inputs.type.value) : types,
       since: moment("since") || null,
       until: moment("until") || null,
       order: inputs.order.value || null,
@@ -83,12 +83,8 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
   const form = h("form", { class: "toolbar filters", "aria-label": "Filters", onsubmit },
     hasPrefix && field("Stream prefix", inputs.prefix),
     field("Types", inputs.type),
-    !isLive && [
-      field("From time", inputs.since),
-      field("Until time", inputs.until),
-      field(`Go to ${unit}`, inputs.from),
-      field("Order", inputs.order),
-    ],
+    !isLive && [field("From time", inputs.since), field("Until time", inputs.until)],
+    !isLive && unit && [field(`Go to ${unit}`, inputs.from), field("Order", inputs.order)],
     h("div", { class: "actions" },
       button("Apply", null, { type: "submit" }),
       (types.length > 0 || since || until) &&
@@ -96,12 +92,18 @@ export function filterForm(params, { unit, isLive, hasPrefix }) {
   return form;
 }
 
-/** Commas separate types. A type that has a comma, a quote or outer white space is written as a JSON string. */
-function typesText(types) {
-  return types.map((type) => (/[,"\p{Cc}]|^\s|\s$/u.test(type) ? JSON.stringify(type) : type)).join(", ");
+/** A field for a user's name for something, which the browser must not correct. */
+export function textInput(attrs) {
+  return h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", dir: "auto", ...attrs });
 }
 
-function typesIn(text) {
+/** Commas separate types and labels. One that has a comma, a quote or outer white space is written as a JSON string. */
+export function namesText(names) {
+  return names.map((name) => (/[,"\p{Cc}]|^\s|\s$/u.test(name) ? JSON.stringify(name) : name)).join(", ");
+}
+
+/** The reverse of `namesText`. */
+export function namesIn(text) {
   const words = text.match(/"(?:[^"\\]|\\.)*"(?=\s*(?:,|$))|[^,\s][^,]*/g) ?? [];
   return words.map((word) => {
     try {

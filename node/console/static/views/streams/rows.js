@@ -4,13 +4,14 @@ import { count, time } from "../../lib/format.js";
 import { can } from "../../lib/session.js";
 import { badge, button, copyButton, errorBox, loading, notice } from "../../lib/ui.js";
 import { eraseEvent } from "./deletions.js";
-import { sourceLink } from "./links.js";
+import { labelLinks, sourceLink } from "./links.js";
 import { payloadOf, payloadView, preview } from "./payload.js";
 import { curl, pythonRead } from "./snippets.js";
 import { Source } from "./source.js";
 
 /** What a partition shows in place of a system stream's name to a user who may not read it. */
 const HIDDEN_STREAM = "$hidden";
+const LINE_LABELS = 2;
 
 /**
  * The column headings and the `list` for rows.
@@ -52,16 +53,29 @@ export function rangeText({ unit }, first, last) {
 }
 
 function summary(source, event) {
-  const data = event.stream === HIDDEN_STREAM ? badge("muted", "System event") : dataPreview(event);
   return h("summary", { class: "event-line" },
     h("span", { class: "event-number" }, count(source?.numberOf(event) ?? event.version)),
     source?.kind !== "stream" && h("span", { class: "event-stream" }, name(event.stream)),
     h("span", { class: "event-type" }, name(event.type)),
-    h("span", { class: "event-data" }, data),
+    dataCell(event, event.labels),
     h("time", { class: "event-time", datetime: event.timestamp }, time(event.timestamp, { ms: true })));
 }
 
+/** The first labels, and the beginning of the data. The keyboard reaches the labels in the open row. */
+export function dataCell(event, labels = []) {
+  return h("span", { class: "event-data" },
+    labels.length > 0 && labelLinks(labels.slice(0, LINE_LABELS), { tabindex: -1 }),
+    labels.length > LINE_LABELS && h("span", { class: "more-labels" }, `+${labels.length - LINE_LABELS}`),
+    dataPreview(event));
+}
+
+/** Labelled values in a column: `[[label, value], ...]`. */
+export function eventFacts(pairs) {
+  return h("dl", { class: "event-facts" }, pairs.filter(Boolean).map(([label, value]) => [h("dt", null, label), h("dd", null, value)]));
+}
+
 function dataPreview(event) {
+  if (event.stream === HIDDEN_STREAM) return badge("muted", "System event");
   return event.erased ? badge("muted", "Erased") : h("bdi", { class: "mono", dir: "ltr" }, preview(payloadOf(event, "data")));
 }
 
@@ -95,6 +109,7 @@ function eventBody(source, event) {
     event.tag && ["Tag", place("tag", event.tag, "number", event.tag_number)],
     ["Partition", place("partition", String(event.partition), "position", event.position)],
     ["Type", name(event.type)],
+    event.labels && ["Labels", labelLinks(event.labels)],
     ["Time", h("span", { class: "mono" }, event.timestamp)],
     ["Id", h("span", { class: "mono" }, event.id)],
   ];
@@ -103,8 +118,7 @@ function eventBody(source, event) {
       data ? payloadView("Data", data) : notice("muted", "The data and metadata of this event are erased."),
       metadata && payloadView("Metadata", metadata)),
     h("div", { class: "stack" },
-      h("dl", { class: "event-facts" },
-        facts.filter(Boolean).map(([label, value]) => [h("dt", null, label), h("dd", null, value)])),
+      eventFacts(facts),
       h("div", { class: "actions" },
         copyButton("Copy as curl", () => curl(origin.locate(read))),
         copyButton("Copy as Python", () => pythonRead(origin, read)),

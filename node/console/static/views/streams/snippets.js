@@ -53,8 +53,14 @@ export function pythonSubscribe({ type: types, ...names }) {
   return program([`with client.subscribe(${call}) as events:`, "    for event in events:", `        ${PRINT_EVENT}`]);
 }
 
+/** A search by label. It prints all matches, oldest first. */
+export function pythonFind(labels, types) {
+  const call = list([`labels=[${list(labels.map(python))}]`, types.length && `types=[${list(types.map(python))}]`]);
+  return program([`for event in client.find(${call}):`, `    ${PRINT_EVENT}`]);
+}
+
 /** @param {import("./append.js").Draft} draft */
-export function pythonAppend({ stream, type, data, isBinary, metadata, id, expected }) {
+export function pythonAppend({ stream, type, data, isBinary, metadata, labels, id, expected }) {
   const fields = [
     python(type),
     isBinary ? `data=b64decode(${python(data)})` : `data=${python(data)}.encode()`,
@@ -66,7 +72,7 @@ export function pythonAppend({ stream, type, data, isBinary, metadata, id, expec
     "event = NewEvent(",
     ...fields.filter(Boolean).map((field) => `    ${field},`),
     ")",
-    `print(client.append(${python(stream)}, event, ${JSON.stringify(expected)}))`,
+    `print(client.append(${list([python(stream), "event", JSON.stringify(expected), labels.length && `labels=[${list(labels.map(python))}]`])}))`,
   ];
   return program(lines, {
     imports: [...(isBinary ? ["from base64 import b64decode"] : []), "from uuid import UUID"],

@@ -7,7 +7,9 @@ import { parseEvents } from "./json.js";
 
 export const PAGE_EVENTS = 50;
 /** A node scans a bounded range for a filtered read. One page joins at most this many reads. */
-const READS_PER_PAGE = 8;
+export const READS_PER_PAGE = 8;
+/** A page joins no further read once its responses are this long. */
+export const PAGE_CHARACTERS = 1_000_000;
 
 const KINDS = {
   stream: { title: "Stream", unit: "version", number: "version", newest: "current_version" },
@@ -109,7 +111,7 @@ export class Source {
         next: inRange(found.next) ? found.next : null,
         size: page.size + found.size,
       });
-      if (page.next === null || page.events.length === PAGE_EVENTS || page.size > 1_000_000) break;
+      if (page.next === null || page.events.length === PAGE_EVENTS || page.size > PAGE_CHARACTERS) break;
     }
     const endsAtTime = page.next === null && (low > 1 || high < Infinity);
     const limit = endsAtTime ? page.events.length : PAGE_EVENTS;
