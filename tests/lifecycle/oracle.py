@@ -14,6 +14,7 @@ from pathlib import Path
 from allsource.client import EventsDeleted, HandlerFailed, NotFound, StreamDeleted
 from tests.lifecycle.applications import Group, Member
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS
+from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
@@ -29,6 +30,7 @@ async def check(world: World) -> None:
     async def all_hold() -> None:
         await events_are_readable(world)
         await labels_are_found(world)
+        await conditions_are_true(world)
         groups = [world.groups[name] for name in world.model.filters]
         errors = filter(None, await asyncio.gather(*map(group_holds, groups), return_exceptions=True))
         for error in sorted(errors, key=lambda error: isinstance(error, NotYet)):

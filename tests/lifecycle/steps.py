@@ -18,18 +18,23 @@ from uuid import UUID
 from allsource.client import (
     BINARY,
     AppendResult,
+    Condition,
+    ConditionFailed,
     EventIdConflict,
     EventsDeleted,
     HistoryChanged,
     InvalidRequest,
+    Match,
     NewEvent,
     RetentionPolicy,
+    StreamAppend,
     StreamDeleted,
 )
 from allsource.storage.model.times import rfc3339
 from tests.lifecycle import oracle
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TIMEOUT_S, Cluster, files_in
+from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
 from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
 from tests.lifecycle.world import Backup, World, expect, require
@@ -143,6 +148,29 @@ async def retry_append(world: World, which: int, altered: bool) -> None:
         require(original[-1].deleted, f"the id of {first} is stored twice")
         world.seen["id of a deleted event reused"] += 1
         note_stored(world, first.stream, events, result, first.labels)
+
+
+@step(4, stream=tuple(SEATS), then=("keep", "keep", "erase", "delete"))
+async def take_seat(world: World, stream: str, then: str) -> None:
+    """Append twice on the condition that a seat is unchanged since one read, and check the other seat."""
+    query, (other,) = [Match([SEATS[stream]])], SEATS.keys() - {stream}
+    known = world.model.streams.get(other, Stream())
+    check = StreamAppend(other, [], known.version if known.state == "open" else "no_stream")
+    condition = Condition(query, (await world.client.read_tag("hall", query=query)).last_number)
+    may_expire = world.model.policy_of(stream) is not None
+    for is_first in (True, False):
+        events = [new_event(world, TYPES[0], world.random.randbytes(16))]
+        labels = (world.random.randbytes(16).hex(), SEATS[stream])
+        parts = [StreamAppend(stream, events, labels=labels), check]
+        try:
+            result = await world.client.append_many(parts, fail_if=condition)
+        except ConditionFailed as error:
+            require(not is_first, f"a condition fails right after its read: {error}")
+        else:
+            require(is_first or may_expire, f"{stream} was taken twice")
+            note_stored(world, stream, events, result, labels)
+    if then != "keep" and not may_expire:
+        await (erase(world, stream, 0) if then == "erase" else delete(world, stream, False))
 
 
 # -- deleting

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.long
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
     widen_filter('search'); subscribe('several');
+    take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     retry_append(0, False); backup(False); import_again(False); pass_time(); pass_time();
@@ -21,7 +22,7 @@ EVERY_STEP = parse("""
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
     stop_member('search', True); resume_policies(); delete_group('search'); migrate(); subscribe('orders');
-    apply_to_new_machines()
+    take_seat('order-b-{hall}', 'delete'); apply_to_new_machines()
 """)
 
 
