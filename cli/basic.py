@@ -49,7 +49,7 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
-from allsource.storage.model.labels import Condition
+from allsource.storage.model.labels import Condition, Query
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timers import Timer
 
@@ -266,6 +266,11 @@ def _appended_line(result: AppendResult) -> str:
 )
 @click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
 @click.option(
+    "--query",
+    metavar="JSON",
+    help='With --tag: only events that match any item of [{"labels": [...], "types": [...]}, ...].',
+)
+@click.option(
     "--from", "from_", type=click.IntRange(1), help="Start at this version, position or tag number."
 )
 @click.option("--limit", type=click.IntRange(1), help="Maximum number of events; all by default.")
@@ -279,6 +284,7 @@ def read(
     tag: str | None,
     prefix: tuple[str, ...],
     types: tuple[str, ...],
+    query: str | None,
     from_: int | None,
     limit: int | None,
     backward: bool,
@@ -289,7 +295,8 @@ def read(
 
     Each line shows an event's version, time, type and data. With --partition, the line starts with the
     position and the stream; with --tag, with the tag number and the stream; with --prefix, with the stream.
-    Data is shown as written, with unprintable characters escaped. An erased event shows (erased).
+    Data is shown as written, with unprintable characters escaped. An erased event shows (erased). Labels
+    come last.
     """
     if [stream, partition, tag, prefix or None].count(None) != 3:
         raise click.UsageError(
@@ -300,8 +307,11 @@ def read(
             "--prefix reads several partitions in one order, so it cannot have --from, --backward or"
             " --local; `allsource tail --ordered --prefix` starts at a time, a cursor or the newest events"
         )
+    if query is not None and (tag is None or types):
+        raise click.UsageError("--query needs --tag, and names the types in its items instead of --type")
+    items = None if query is None else json_bodies.one_query(os.fsencode(query), "--query")
     consistency: Consistency = "local" if local else "linearizable"
-    wanted = _ReadOptions(stream, partition, tag, prefix, types, from_, limit, backward, consistency)
+    wanted = _ReadOptions(stream, partition, tag, prefix, types, items, from_, limit, backward, consistency)
     run_loop(_read(target, wanted, as_json=as_json))
     return 0
 
@@ -314,6 +324,7 @@ class _ReadOptions(NamedTuple):
     tag: str | None
     prefix: tuple[str, ...]
     types: tuple[str, ...]
+    query: Query | None
     start: int | None
     """None: the first event, or the last one when reading backward."""
     limit: int | None
@@ -377,7 +388,7 @@ async def _events(client: Client, wanted: _ReadOptions) -> AsyncGenerator[Event,
             events, start = page.events, page.next_from if page.next_from <= page.last_position else 0
         else:
             assert wanted.tag is not None
-            tagged = await client.read_tag(wanted.tag, from_number=start, **options)
+            tagged = await client.read_tag(wanted.tag, from_number=start, query=wanted.query, **options)
             events, start = tagged.events, tagged.next_from
         for event in events:
             yield event

@@ -102,3 +102,10 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
     assert len(rates) == 3
     assert "0" not in rates
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+def test_find_is_measured_in_two_stores(scratch):
+    options = ("--small", "200", "--large", "2000", "--searches", "2")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "find", *options)
+    assert len(re.findall(r"label(?:\W+\d+\.\d\d){3}", table)) == 2
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])

@@ -16,6 +16,7 @@ NAMES = (
     "console",
     "joining",
     "retention",
+    "find",
     "conditions",
     "tls",
     "fairness",

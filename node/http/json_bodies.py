@@ -19,6 +19,7 @@ from allsource.node.http.appends import (
     EventDraft,
     StreamDraft,
     TimerDraft,
+    condition_of,
     content_encoding,
     event_draft,
     from_base64,
@@ -27,7 +28,7 @@ from allsource.node.http.appends import (
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
-from allsource.storage.model.labels import MATCHES_MAX
+from allsource.storage.model.labels import MATCHES_MAX, Query
 from allsource.storage.model.timers import TIMERS_MAX
 
 _SHORT = 1024
@@ -240,6 +241,15 @@ def one_timer(text: bytes) -> TimerDraft:
 def one_condition(text: bytes) -> ConditionDraft:
     """The same for the value of `fail_if`."""
     return _condition(rawjson.decode(text, Condition, 0), "")
+
+
+def one_query(text: bytes, name: str) -> Query:
+    """The items of a query by itself, as a read takes them. Errors begin with `name`."""
+    try:
+        rawjson.check_json(text)
+        return condition_of(one_condition(b'{"query":%b}' % text), "").query
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{name}: {error.message.replace('the body', 'the value', 1)}") from None
 
 
 def _streams(parts: list[dict[str, Any]]) -> list[StreamDraft]:

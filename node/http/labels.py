@@ -52,14 +52,13 @@ from allsource.storage.model.finding import (
     MergedFind,
     Search,
 )
-from allsource.storage.model.labels import LABELS_MAX
 from allsource.storage.subscriptions import searches
 
 ROUNDS_MAX = 32
 """The most rounds of requests for one page. A page that needs more ends early."""
 BODY_BYTES_MAX = 64 << 10
 
-_LABELS = {"type": "array", "items": schemas.NAME, "minItems": 1, "maxItems": LABELS_MAX}
+_LABELS = {**schemas.LABELS, "minItems": 1}
 _Restricted = Annotated[
     bool,
     Meta(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from urllib.parse import unquote_to_bytes
 
-import msgspec
 from aiohttp import web
 
 from allsource.cluster.protocol.requests import TYPES_MAX, parse_token
@@ -20,7 +19,6 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
 from allsource.storage.model.groups import check_group
-from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import (
     STREAM_ID_BYTES_MAX,
     check_beginning,
@@ -103,7 +101,6 @@ TIMEOUTS = (
 )
 
 _PLACE = re.compile(schemas.PLACE["pattern"])
-_QUERY_FORM = '[{"labels": ["course:1"], "types": ["Enrolled"]}]'
 _DURATION = re.compile(r"([1-9][0-9]{0,4})(ms|s)?")
 _NAME_SEGMENT = 3  # of ("/", "v1", "streams", STREAM, ...), and of tags and groups
 _MARK_SEGMENT = 5  # of ("/", "v1", "partitions", PARTITION, "marks", NAME)
@@ -171,11 +168,6 @@ def check_query(request: web.Request, operation: Operation) -> None:
             raise InvalidRequest(f"unknown query parameter {name!r}; known here: {names}")
         if not known[name].is_list and len(request.query.getall(name)) > 1:
             raise InvalidRequest(f"query parameter {name!r} is given twice")
-
-
-class _Item(msgspec.Struct, forbid_unknown_fields=True):
-    labels: tuple[str, ...] = ()
-    types: tuple[str, ...] = ()
 
 
 class Query:
@@ -276,19 +268,6 @@ class Query:
         for event_type in types:
             check_event_type(event_type)
         return types
-
-    def matches(self) -> tuple[Match, ...] | None:
-        """The items of `query`, which is JSON; None if it is not given."""
-        text = self._values.get("query")
-        if text is None:
-            return None
-        try:
-            items = msgspec.json.decode(text, type=list[_Item])
-        except msgspec.DecodeError as error:
-            raise InvalidRequest(
-                f"query parameter 'query' must be JSON like {_QUERY_FORM}: {error}"
-            ) from None
-        return tuple([Match(item.labels, item.types) for item in items])
 
     def timeout_ms(self, limits: Limits) -> int:
         """How long the caller waits: `timeout=` or `X-Request-Timeout:`, as `1500ms`, `2s` or `1500`."""

@@ -27,6 +27,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.json_bodies import one_query
 from allsource.node.http.operations import NEEDS_LEADER, Operation, Parameter, Returns
 from allsource.node.http.queries import (
     CONSISTENCY,
@@ -287,8 +288,8 @@ class ReadRoutes(ServiceRoutes):
             local=query.is_local(),
             token=query.token(addressed_partition(read, self.partitions)),
         )
-        if isinstance(read, ReadTag) and (items := query.matches()) is not None:
-            read = with_query(read, items)
+        if isinstance(read, ReadTag) and (text := query.optional("query")) is not None:
+            read = with_query(read, one_query(text.encode(), "query parameter 'query'"))
         page = await self.call(request, read, kind)
         form = responses.form_of(request)
         render = partial(responses.page_body, form, page, read)

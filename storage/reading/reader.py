@@ -218,7 +218,7 @@ class LogReader:
         if request.query is None:
             next_from = _collect(page, sequence, request.forward, request.from_number, last)
         else:
-            next_from = LabelSearch(self._log, self._entries, page, request, partition, last).collect()
+            next_from, _ = LabelSearch(self._log, self._entries, page, request, partition, last).collect()
         slices, labels = tuple(page.slices), tuple(page.labels)
         return TagPage(
             request.tag, partition, last, next_from, request.forward, slices, page.deleted, labels
@@ -238,11 +238,10 @@ class LogReader:
         partition, tag = request.partition, request.tag
         last = self._last_number(partition, tag, bound) if tag else self.last_position(partition, bound)
         page = self._page(partition, request, self.deletions.at(partition, bound))
-        search = LabelSearch(self._log, self._entries, page, request, partition, last)
-        next_from = search.collect()
+        next_from, next_us = LabelSearch(self._log, self._entries, page, request, partition, last).collect()
         slices, labels, is_restricted = tuple(page.slices), tuple(page.labels), request.scope is not None
         return FoundPage(
-            partition, last, next_from, search.next_us, request.forward, slices, labels, is_restricted
+            partition, last, next_from, next_us, request.forward, slices, labels, is_restricted
         )
 
     # -- a listing

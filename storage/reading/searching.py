@@ -39,8 +39,6 @@ class LabelSearch:
         partition: int,
         last: int,
     ) -> None:
-        self.next_us = 0
-        """After `collect`: no event of a later page precedes this time in reading order."""
         self._log = log
         self._entries = entries
         self._page = page
@@ -58,36 +56,42 @@ class LabelSearch:
         self._entry: Entry | None = None
         """The entry that was fetched last. One entry can hold many candidates."""
 
-    def collect(self) -> int:
-        """Fill the page. Returns where the next page starts, or 0 at the end. Raises `Corrupt`."""
+    def collect(self) -> tuple[int, int]:
+        """Fill the page. Returns `next_from` and `next_us`, as in `FoundPage`. Raises `Corrupt`."""
         forward, last, wanted = self._forward, self._last, self._from_number
         since_us, until_us = self._since_us, self._until_us
         number = max(wanted, 1) if forward else min(wanted or last, last)
         if self._page.is_full or not 1 <= number <= last:
-            return 0
+            return 0, 0
         if forward and since_us:
             number = self._skip_to(since_us, number)
         elif not forward and until_us:
             number = self._skip_to(until_us + 1, number)
-        start = number
+        page, start = self._page, number
+        after_events = after_events_us = 0
         for row, is_candidate in candidate_parts(self._query, self._rows, number, forward=forward):
             if row.first_number > last:
-                return 0
+                return 0, 0
             if (last_of(row) < number) if forward else (row.first_number > number):
                 continue  # an earlier item of the query has found this part
             number = max(number, row.first_number) if forward else min(number, last_of(row))
-            is_exhausted = number != start and (self._lookups_left <= 0 or self._page.is_full)
+            is_exhausted = number != start and (self._lookups_left <= 0 or page.is_full)
             if is_candidate or is_exhausted:
                 entry = self._entry_of(row)
-                self.next_us = time_us = entry.timestamp_us
+                time_us = entry.timestamp_us
                 if (0 < until_us < time_us) if forward else (time_us < since_us):
-                    return 0
+                    return 0, 0
+                if is_exhausted and self._scope is not None and page.slices:
+                    return after_events, after_events_us  # this row may be of a hidden stream
                 if is_exhausted:
-                    return number
+                    return number, time_us
+                events_left = page.events_left
                 number = self._add(entry, row, number)
-                if self._page.events_left <= 0 or self._page.bytes_left <= 0:
-                    return number if number <= last else 0
-        return 0
+                if page.events_left <= 0 or page.bytes_left <= 0:
+                    return (number, time_us) if 1 <= number <= last else (0, 0)
+                if page.events_left < events_left:
+                    after_events, after_events_us = number, time_us
+        return 0, 0
 
     def _add(self, entry: Entry, row: TagSlice, number: int) -> int:
         """Add a candidate's events from `number` on, if any matches. Returns the next number to read."""

@@ -14,9 +14,7 @@ from typing import TypeAlias
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import (
     AllsourceError,
-    NotFound,
     OutcomeUnknown,
-    StreamDeleted,
     TooLarge,
     WrongExpectedVersion,
 )
@@ -104,7 +102,7 @@ async def erase_by_label(
     planned = {stream: len(versions[stream]) for stream in sorted(versions)}
 
     async def check_grant(stream: str) -> None:
-        with suppress(WrongExpectedVersion, NotFound, StreamDeleted):  # they come after the grant's check
+        with suppress(WrongExpectedVersion):  # it comes after the grant's check
             await erase(stream, versions[stream][:1], NEVER_MET)
 
     await for_each(planned, check_grant)
@@ -116,8 +114,6 @@ async def erase_by_label(
     async def erase_stream(stream: str) -> None:
         try:
             await erase(stream, versions[stream], "any")
-        except (NotFound, StreamDeleted):
-            pass  # it was deleted after the search, with these events
         except TooLarge as error:  # a repeated call would stop here again, and never reach the others
             refusals.append(TooLarge(f"stream {stream!r}: {error.message}", **error.details))
         else:

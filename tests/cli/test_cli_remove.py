@@ -210,3 +210,34 @@ def test_a_prefix_that_was_meant_otherwise_matches_nothing_and_gets_a_hint(shop:
     assert shop.run(line) == 0
     assert ("'a-'" if "*" in line else "`allsource streams`") in shop.err
     assert shop.left() == INTACT
+
+
+def test_find_and_erase_by_label(shop: Shop) -> None:
+    for stream in ("a-1", "a-{t}", "b-{t}"):
+        shop.client.append(stream, NewEvent.json("L", "private"), labels=["ada", stream])
+    assert shop.run("find --label ada --backward --limit 2 --json --since 2020-01-01") == 0
+    assert [json.loads(line)["labels"] for line in shop.out.splitlines()] == [
+        ["ada", "b-{t}"],
+        ["ada", "a-{t}"],
+    ]
+    assert shop.run("find --label ada --label a-1") == 0
+    assert shop.out.split("\t")[3:] == ["L", '"private"', '["ada", "a-1"]\n']
+    assert shop.run("""read --tag t --json --query '[{"labels": ["b-{t}"]}]'""") == 0
+    assert json.loads(shop.out)["tag_number"] == 6
+    before = shop.left()
+    for line in ("find", "find --label ada --since soon", "read a-1 --query []"):
+        assert shop.run(line) == 2
+    for words in ("a-1", "--prefix a", "--tag t", "--version 1", "--expected-version 0"):
+        assert shop.run(f"erase --label ada --yes {words}") == 2
+    for user in ("partly", "blind"):
+        assert shop.run("erase --label ada --yes", user) == 1
+        assert "[access_denied]" in shop.err
+    assert shop.run("erase --label ada --dry-run --json") == 0
+    assert (json.loads(shop.out)["events"], shop.err, shop.left()) == (3, "", before)
+
+    assert shop.run("erase --label ada --yes --json", "tagged") == 0
+    assert (json.loads(shop.out)["events"], json.loads(shop.out)["restricted"]) == (2, True)
+    assert "warning" in shop.err
+    shop.answer(lambda: shop.client.append("b-t", NewEvent.json("L", "late"), labels=["ada"]))
+    assert shop.run("erase --label ada") == 0
+    assert (shop.out.splitlines()[-1], shop.left()) == ("erased 2 events of 2 streams", INTACT)

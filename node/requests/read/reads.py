@@ -29,6 +29,7 @@ from typing import NamedTuple, Protocol, TypeGuard
 from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    FindEvents,
     FoundPage,
     GroupHeartbeat,
     ListStreams,
@@ -79,6 +80,8 @@ READY_MAX = 16_384
 """The most reads that may be queued. Further reads are rejected before any work is done."""
 RENDERING_US_PER_EVENT = 8
 """Approximate time that the HTTP API needs to serialize one event, later in the same loop iteration."""
+RESTRICTED_SEARCH_US = 500_000
+"""How long a search passes over the streams that its user may not read, before it returns an empty page."""
 BEHIND_MAX = 8192
 """The most local reads that may wait for entries that this node has not received."""
 
@@ -290,6 +293,9 @@ class Reads:
             self._instruments.refused(refusal)
         except Exception as error:  # a read has no side effects, so only this read fails
             answer = self._on_fault(error)
+        if type(answer) is FoundPage and self._searches_on(context, answer):
+            self._ready(context, bound)
+            return
         if not context.waits:
             self._instruments.read_took(self._now_us() - context.started_us, _is_system_read(request))
         elif _is_empty_at_end(answer) and self.long_polls.may_wait(context):
@@ -303,6 +309,16 @@ class Reads:
         if context.source is None and isinstance(answer, Page | FoundPage):
             self._scheduler.charge(RENDERING_US_PER_EVENT * sum(piece.take for piece in answer.slices))
         context.finish(answer)
+
+    def _searches_on(self, context: RequestContext, page: FoundPage) -> bool:
+        """Advance a restricted search past an empty page, which would tell the user where the events of
+        hidden streams are. Returns False if the page is the response."""
+        if page.slices or not page.next_from or not page.is_restricted:
+            return False
+        request = context.request
+        assert isinstance(request, FindEvents)
+        context.request = request._replace(from_number=page.next_from)
+        return self._now_us() - context.started_us < RESTRICTED_SEARCH_US
 
     def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
         """The error for a read that names another history, or else None. Raises `Corrupt`."""

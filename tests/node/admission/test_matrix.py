@@ -16,11 +16,11 @@ from aiohttp.test_utils import TestClient, TestServer
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.budgets.request_inbox import RequestInbox
 from allsource.cluster.budgets.time_slices import TimeSlices
-from allsource.cluster.protocol.requests import Pong, Request, Result
+from allsource.cluster.protocol.requests import FindEvents, Pong, Request, Result
 from allsource.config.admin_key import CLOCK_SKEW_MAX_S, signed_headers
 from allsource.config.schema import Limits
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.authorization import CHECKS
+from allsource.node.admission.authorization import CHECKS, scoped
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User, Users
 from allsource.node.admission.watcher import UsersWatcher
@@ -104,7 +104,8 @@ def test_a_request_follows_the_matrix(row: Row) -> None:
         entrance.requests(connection.caller, [(1, 100, row.asked)], 0, False)
         [answer] = connection.told
         assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
-        assert behind.seen == ([] if isinstance(answer, AccessDenied) else [row.asked])
+        passed = scoped(users[name], row.asked) if isinstance(row.asked, FindEvents) else row.asked
+        assert behind.seen == ([] if isinstance(answer, AccessDenied) else [passed])
         served |= {name} if behind.seen else set()
     assert served == row.who
 

@@ -16,6 +16,7 @@ from allsource.cluster.protocol.requests import TYPES_MAX
 from allsource.node.http.errors import status_of
 from allsource.node.http.queries import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
+from allsource.storage.model.labels import LABELS_MAX
 from tests.examples import http_reference, page
 from tests.support.http_app import http_app
 
@@ -146,6 +147,14 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
             elif allowed == "PARTITION:POSITION":
                 yield from ((route, name, value, True) for value in ("0:0", "8:120"))
                 yield from ((route, name, value, False) for value in ("", "8", "8:-1", "8:120:1"))
+            elif allowed == "a JSON array":
+                yield from ((route, name, value, True) for value in ("[]", '[{"labels": ["a"]}, {}]'))
+                yield from ((route, name, value, False) for value in ("", "{}", '["a"]'))
+            elif allowed == "a cursor":
+                yield from ((route, name, value, value == "5-0-1") for value in ("5-0-1", "", "5"))
+            elif allowed in ("a tag", f"up to {LABELS_MAX} labels"):
+                yield from ((route, name, value, True) for value in ("a:ü", "x" * 126))
+                yield from ((route, name, value, False) for value in ("", "x" * 129))
             elif allowed == "a prefix":
                 yield from ((route, name, value, True) for value in ("", "order ", "x" * 128))
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))
@@ -159,7 +168,8 @@ async def test_what_the_page_allows_is_allowed_and_nothing_else(http: TestClient
         if not route.startswith("GET"):
             continue  # they check the body first; the same code parses their parameters
         url = url_of(re.sub("{(stream|tag|name)}", "-", route) if name == "id" else route)
-        answer = await http.get(url, params={name: value})
+        required = {row.name: "x" for row in parameters(sections()[route]) if row.default == "required"}
+        answer = await http.get(url, params={**required, name: value})
         refused = answer.status == 400
         assert refused is not allowed, (route, name, value, await answer.text())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 import pytest
@@ -13,7 +13,10 @@ from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.entry import NOOP, Mark, make_entry, make_gap
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.finding import FindEvents, Search
 from allsource.storage.model.index_rows import INDEXES, LABEL_SLICES, SLICES, TAG_SLICES
+from allsource.storage.model.labels import Match
+from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.partition import partition_of_tag
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.times import as_datetime
@@ -22,6 +25,7 @@ from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.overlay import Layer, Rewritten
 from allsource.storage.postgres.repository import PostgresEventStreamRepository
+from allsource.storage.postgres.searching import LOOKUPS_MAX, search
 from allsource.storage.postgres.target import parse_target
 
 pytestmark = pytest.mark.postgres
@@ -176,6 +180,46 @@ async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int
     }
     tables = "events, event_streams, marks, partitions"
     await check(connection, operations, GROW_EVENTS, tables, analyze=analyzed_at is not None)
+
+
+GROW_LABELS = f"""
+    {GROW_EVENTS};
+    UPDATE events SET labels = ARRAY[repeat('common', 20)]
+        || CASE WHEN position % 9000 = 0 THEN '{{rare}}'::text[] END
+    WHERE position > 1000;
+    INSERT INTO event_labels
+    SELECT unnest(labels), partition_id, position, tag, tag_number FROM events WHERE position > 1000
+"""
+
+
+async def test_reads_by_label(connection: Any, postgres_url: str) -> None:
+    events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
+    events._pool = OneConnection(connection)  # type: ignore[assignment]
+    common, middle_us = "common" * 20, ROWS // 2 * 1_000_000
+    await events.append("z{t}", NewEvent.json("Rare"), labels=["rare"])
+
+    def page(read: Search) -> Callable[[], Awaitable[Any]]:
+        return lambda: search(connection, read, has_label_tables=True)
+
+    operations: Operations = {}
+    for tag, forward in product(("", "t"), (True, False)):
+        find = FindEvents(PARTITION, (common,), tag, limit=3, forward=forward)
+        operations |= {
+            f"common {tag} {forward}": page(find._replace(from_number=ROWS)),
+            f"both {tag} {forward}": page(find._replace(labels=(common, "rare"), limit=100)),
+            f"unused {tag} {forward}": page(find._replace(labels=(common, "unused"))),
+            f"since {tag} {forward}": page(find._replace(since_us=middle_us)),
+        }
+    operations["query"] = page(ReadTag("t", query=(Match(["rare"]), Match(["unused", common]))))
+    operations["no label"] = page(ReadTag("t", ROWS, 3, query=(Match(types=["Common"]),)))
+    tables = "events, event_labels, marks, partitions"
+    await check(connection, operations, GROW_LABELS, tables, analyze=True)
+    for forward in (True, False):  # no event has the type, so only the bound on its steps ends a page
+        read = FindEvents(PARTITION, (common,), forward=forward, types=("Absent",))
+        pages = [await page(read)()]
+        while pages[-1].next_from:
+            pages.append(await page(read._replace(from_number=pages[-1].next_from))())
+        assert [found.events for found in pages] == [[]] * (2 * ROWS // LOOKUPS_MAX + 1)
 
 
 GROW_DELETED = f"""

@@ -1,0 +1,80 @@
+"""An erasure by label that is interrupted or overtaken, and the labels of an `Event`."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+
+import pytest
+
+from allsource.client import Event, NewEvent, OutcomeUnknown, StoredBatch, Unavailable
+from allsource.storage.model.deletions import RANGES_MAX
+from allsource.storage.repository import open_repository
+from tests.storage.repository_backend import new
+
+
+@pytest.fixture
+async def events():
+    async with open_repository("memory://") as repository:
+        for stream in "abc":
+            await repository.append(stream, new(2), labels=["x"])
+        yield repository
+
+
+def before_erasing(events, monkeypatch, stream, action) -> None:
+    """Run `action` once, before the stream's events are erased."""
+    erase, actions = events.erase, [action]
+
+    async def patched(name, versions, *, expected_version):
+        if (name, expected_version) == (stream, "any") and actions:
+            await actions.pop()()
+        return await erase(name, versions, expected_version=expected_version)
+
+    monkeypatch.setattr(events, "erase", patched)
+
+
+async def test_a_repeated_erasure_erases_what_an_interrupted_one_has_left(events, monkeypatch) -> None:
+    async def fail() -> None:
+        raise Unavailable("no leader")
+
+    before_erasing(events, monkeypatch, "b", fail)
+    with pytest.raises(OutcomeUnknown) as raised:
+        await events.erase_by_label(["x"])
+    erased = sum([event.erased async for event in events.scan()])
+    assert raised.value.details == {"erased": erased, "cause": "unavailable"}
+    assert 0 < erased < 6
+    assert (await events.erase_by_label(["x"])).events == 6 - erased
+    assert all([event.erased async for event in events.scan()])
+
+
+async def test_a_stream_that_is_deleted_meanwhile_does_not_stop_the_erasure(events, monkeypatch) -> None:
+    before_erasing(events, monkeypatch, "b", lambda: events.delete("b", forever=True))
+    await events.erase_by_label(["x"])
+    assert [event.erased async for event in events.scan()] == [True] * 4
+
+
+async def test_a_stream_with_too_many_erased_ranges_does_not_protect_the_others(events) -> None:
+    for _ in range(3):
+        await events.append("a", new(RANGES_MAX))
+    await events.erase("a", range(4, 4 + 2 * RANGES_MAX, 2))
+    with pytest.raises(OutcomeUnknown) as raised:
+        await events.erase_by_label(["x"])
+    assert raised.value.details == {"erased": 4, "cause": "too_large"}
+    assert {event.stream async for event in events.find(["x"])} == {"a"}
+
+
+async def test_labels_stay_with_an_event_but_not_with_its_copy_in_another_append(events) -> None:
+    event, _ = stored = await events.read_stream("a")
+    assert isinstance(event, Event)
+    assert (len(event), event) == (11, Event(*event))
+    for other in (copy.copy(event), copy.deepcopy(event), pickle.loads(pickle.dumps(event))):
+        assert (other, other.labels) == (event, ("x",))
+    assert (event._replace(version=7).version, event._replace(version=7).labels) == (7, ("x",))
+    assert event._replace(data=b"").labels == ()
+    assert eval(repr(event)).labels == ("x",)
+    batch = StoredBatch.of_events([*stored, Event(*event)])
+    assert (batch.labels, batch[1:].labels) == ((("x",), ("x",), ()), (("x",), ()))
+    async with open_repository("memory://") as other:
+        await other.append("one", NewEvent.again(event))
+        await other.append("two", batch[1:2], labels=["y"])
+        assert [event.labels async for event in other.scan()] == [(), ("y",)]
