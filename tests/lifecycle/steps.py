@@ -211,6 +211,18 @@ async def erase(world: World, stream: str, which: int) -> None:
     event.erased = True
 
 
+@step(2, which=range(8), is_shared=YES_NO)
+async def erase_by_label(world: World, which: int, is_shared: bool) -> None:
+    """Erase one append by its own label, or all events that share another of its labels."""
+    labelled = [event for event in world.model.live() if event.visible_labels]
+    only_if(labelled)
+    label = labelled[which % len(labelled)].labels[-1 if is_shared else 0]
+    events = [event for event in labelled if label in event.labels]
+    await remove(world, events, "erase", "--label", label)
+    for event in events:
+        event.erased = True
+
+
 # -- retention
 
 

@@ -15,7 +15,8 @@ EVERY_STEP = parse("""
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
-    retry_append(0, False); backup(False); import_again(False); pass_time(); pass_time();
+    erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
+    pass_time(); pass_time();
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger');
     break_clock(0, -86400); kill_node(1); scavenge(); fix_clock(); restart_node();

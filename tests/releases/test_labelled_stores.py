@@ -1,4 +1,4 @@
-"""Release 0.3 opens a store of this version until that store gets its first label."""
+"""Release 0.3 opens a store of this version until it gets its first label. Released clients read on."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import pytest
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.events import NewEvent
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_3, build_of
+from allsource.testing.node import MemoryNode
+from tests.releases.builds import FORMAT_2, FORMAT_3, build_of
 from tests.storage.postgres_server import PostgresServer
 from tests.support.postgres import sql
 
@@ -82,3 +83,26 @@ async def test_a_role_that_cannot_add_the_tables_of_labels_keeps_working(server:
         assert (await guest.read_stream("s"))[-1].labels == ("x",)
         await guest.append("s", NewEvent.json("T"), labels=["y"])
     assert sql(owner, "SELECT count(*) FROM event_labels") == 2
+
+
+READ = """
+import asyncio, sys
+from allsource.client import Client
+
+async def main():
+    async with Client(sys.argv[1], secret=sys.argv[2], timeout_s=60) as client:
+        stream, tag = await client.read_stream("s{t}"), await client.read_tag("t")
+        scanned = [event async for event in client.scan()]
+        async with client.subscribe() as subscription:
+            delivered = await anext(aiter(subscription))
+        print(*[event.json() for event in (*stream.events, *tag.events, *scanned, delivered)])
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("release", [FORMAT_2, FORMAT_3])
+def test_a_released_client_reads_labelled_events(release: str) -> None:
+    with MemoryNode() as node, node.blocking_client() as client:
+        client.append("s{t}", NewEvent.json("T", 7), labels=["x"])
+        assert build_of(release).run("-c", READ, node.address, node.secret).split() == ["7"] * 4

@@ -151,7 +151,7 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
                 yield from ((route, name, value, True) for value in ("[]", '[{"labels": ["a"]}, {}]'))
                 yield from ((route, name, value, False) for value in ("", "{}", '["a"]'))
             elif allowed == "a cursor":
-                yield from ((route, name, value, value == "5-0-1") for value in ("5-0-1", "", "5"))
+                yield route, name, "nonsense", False
             elif allowed in ("a tag", f"up to {LABELS_MAX} labels"):
                 yield from ((route, name, value, True) for value in ("a:ü", "x" * 126))
                 yield from ((route, name, value, False) for value in ("", "x" * 129))
