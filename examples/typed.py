@@ -12,7 +12,7 @@ import uuid
 from dataclasses import dataclass, replace
 from typing import Any
 
-from allsource import Client, NewEvent, WrongExpectedVersion
+from allsource import Client, NewEvent
 from allsource.typed import EventTypes, Snapshots, Typed
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
@@ -60,16 +60,9 @@ class Library:
         self.books = Snapshots(self.events, Book, Book.after, every=10)
 
     async def lend(self, name: str, reader: str) -> bool:
-        """Return whether the reader got the book. Retry if another writer appended first."""
-        while True:
-            book, version = await self.books.load(name)
-            if book.reader:
-                return False
-            try:
-                await self.events.append(name, Lent(reader, 28), version)
-                return True
-            except WrongExpectedVersion:
-                continue
+        """Return whether the reader got the book. `update` decides again if another writer was first."""
+        lent = await self.books.update(name, lambda book: None if book.reader else Lent(reader, 28))
+        return lent is not None
 
 
 async def main() -> None:

@@ -78,8 +78,8 @@ PAGES = {
         "typed events",
         "Import these names from `allsource.typed`. [Typed events](../../guides/typed-events.md) is the "
         "guide.",
-        """EventTypes Typed Recorded TypedSubscription TypedBatch Snapshots Loaded Codec UnreadableEvent
-        ErasedEvent""",
+        """EventTypes Typed Recorded TypedSubscription TypedBatch Snapshots Loaded Decision Codec
+        UnreadableEvent ErasedEvent""",
     ),
     "testing": Page(
         "testing",
@@ -121,7 +121,7 @@ only the library instantiates."""
 MIRRORS = ("BlockingClient", "BlockingRepository")
 """Classes that repeat the methods of another class without `await`. The pages do not list them again."""
 
-INSTANTIATED = ("Backoff", "Mark", "RetentionPolicy", "StreamAppend", "Timer")
+INSTANTIATED = ("Backoff", "Decision", "Mark", "RetentionPolicy", "StreamAppend", "Timer")
 """The records that applications create, for which the defaults of the fields matter."""
 
 FIXTURES = ("allsource_client", "allsource_node")

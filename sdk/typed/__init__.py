@@ -4,6 +4,7 @@ registry   `EventTypes`, which maps classes to event types, and upcasts old even
 codecs     encodes pydantic, msgspec, attrs and dataclass values (pure)
 store      `Typed`, which appends and reads values, and `TypedSubscription`
 snapshots  `Snapshots`, which stores the state that a stream's events fold to
+updates    the loop that loads, decides and appends, and its `Decision`
 bases      one interface to a client and a repository
 
 This package loads nothing that a client does not: no storage backend, and pydantic only for pydantic
@@ -19,9 +20,11 @@ from allsource.typed.codecs import Codec
 from allsource.typed.registry import ErasedEvent, EventTypes, Recorded, UnreadableEvent
 from allsource.typed.snapshots import Loaded, Snapshots
 from allsource.typed.store import Typed, TypedBatch, TypedSubscription
+from allsource.typed.updates import Decision
 
 __all__ = [
     "Codec",
+    "Decision",
     "ErasedEvent",
     "EventTypes",
     "Loaded",

@@ -10,6 +10,7 @@ from allsource.storage.model.arguments import describe_value, is_async
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, overtaken
 from allsource.storage.model.events import Event
+from allsource.storage.model.labels import Condition
 
 if TYPE_CHECKING:  # a program imports only the one that it uses
     from allsource.client import Client
@@ -31,12 +32,18 @@ def checked_base(events: Base) -> Base:
 
 
 async def append(
-    base: Base, parts: Sequence[StreamAppend], expected_tag: int | None, marks: Iterable[Mark]
+    base: Base,
+    parts: Sequence[StreamAppend],
+    expected_tag: int | None,
+    marks: Iterable[Mark],
+    fail_if: Condition | None = None,
 ) -> AppendResult:
     """Append to one or more streams atomically."""
     if len(parts) == 1:  # so that `telemetry` sees the stream
-        return await base.append(*parts[0], expected_tag=expected_tag, marks=marks)
-    return await base.append_many(parts, expected_tag=expected_tag, marks=marks)
+        return await base.append(
+            *parts[0], expected_tag=expected_tag, marks=marks, fail_if=fail_if, **vars(parts[0])
+        )
+    return await base.append_many(parts, expected_tag=expected_tag, marks=marks, fail_if=fail_if)
 
 
 async def pages(

@@ -43,6 +43,7 @@ from allsource.storage.subscriptions.subscription import OnDeleted, check_on_del
 from allsource.typed.bases import append, pages
 from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
 from allsource.typed.store import Typed
+from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
 
 V = TypeVar("V")
 S = TypeVar("S")
@@ -96,8 +97,7 @@ class Snapshots(Generic[S, V]):
     """States of one class, each the fold of a stream's events::
 
         accounts = Snapshots(events, Account, Account.after)  # Account() is the state without events
-        account = await accounts.load("account-7")
-        await events.append("account-7", account.state.withdraw(5), account.version)
+        await accounts.update("account-7", lambda account: account.withdraw(5))
 
     It keeps no state of a stream in memory, and may be used by many tasks.
     """
@@ -152,6 +152,22 @@ class Snapshots(Generic[S, V]):
             except AllsourceError as error:
                 _log.warning("no snapshot of %s was taken: %s", stream, error.message)
         return now.loaded
+
+    async def update(
+        self, stream: str, decide: Decide[S, V], *, attempts: int = ATTEMPTS
+    ) -> AppendResult | None:
+        """Load the state, pass it to `decide`, and append the result unless the stream has changed
+        meanwhile. Otherwise start again, so `decide` must have no side effects.
+
+        `decide`, which may be async, returns one value, a list, or a `Decision`. If it returns None or an
+        empty list, nothing is appended and the result is None. Its exceptions end the call. The last of
+        `attempts` conflicts raises `WrongExpectedVersion`. `OutcomeUnknown` is never retried.
+        """
+
+        async def store(decision: Decision[V], version: int) -> AppendResult:
+            return await self._events.append(stream, **vars(decision), expected_version=version)
+
+        return await update(lambda: self.load(stream), decide, store, attempts)
 
     async def take(self, stream: str) -> Loaded[S]:
         """Like `load`, but always take a snapshot, unless the newest one has this version. Raises

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Generic, Literal, NamedTuple, Self, TypeAlias, TypeVar, overload
+from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
@@ -13,16 +13,18 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import Expectation
+from allsource.storage.model.labels import Condition, Match, query_of
 from allsource.storage.model.notices import Notice
+from allsource.storage.model.partition import check_stream_id, tag_of
+from allsource.storage.model.timers import Timer
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
 from allsource.typed.bases import Base, append, checked_base, pages
 from allsource.typed.registry import EventTypes, Recorded, UnreadableEvent
+from allsource.typed.updates import ATTEMPTS, Decide, Decision, update
+from allsource.typed.updates import Values as Values
 
 V = TypeVar("V")
 C = TypeVar("C")
-
-Values: TypeAlias = V | NewEvent | Sequence[V | NewEvent]
-"""One value or several. A `NewEvent` from `EventTypes.to_event` is appended unchanged."""
 
 
 class TypedBatch(NamedTuple, Generic[V]):
@@ -148,16 +150,24 @@ class Typed(Generic[V]):
         metadata: Mapping[str, Any] | None = None,
         expected_tag: int | None = None,
         marks: Iterable[Mark] = (),
+        labels: Iterable[str] = (),
+        fail_if: Condition | None = None,
+        timers: Iterable[Timer] = (),
+        cancel_timers: Iterable[str] = (),
     ) -> AppendResult:
-        """Append one or more values to a stream atomically, each with `metadata`.
+        """Append one or more values to a stream atomically, each with `metadata`. The other arguments are
+        those of `Client.append`. `types.to_event` creates the event of a timer.
 
         After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
         because each call gives them new ids. To retry, create the events once with `types.to_event` and
         append those. An exact `expected_version` rejects the new events if the first ones were stored, but
         a caller that then decides again acts twice.
         """
-        part = (stream, values, expected_version)
-        return await self.append_many([part], metadata=metadata, expected_tag=expected_tag, marks=marks)
+        events = self._events(values, metadata)
+        part = StreamAppend(
+            stream, events, expected_version, labels=labels, timers=timers, cancel_timers=cancel_timers
+        )
+        return await append(self.base, [part], expected_tag, marks, fail_if)
 
     async def append_many(
         self,
@@ -166,14 +176,44 @@ class Typed(Generic[V]):
         metadata: Mapping[str, Any] | None = None,
         expected_tag: int | None = None,
         marks: Iterable[Mark] = (),
+        fail_if: Condition | None = None,
     ) -> AppendResult:
-        """Append `(stream, values, expected_version)` for several streams of one `{tag}` atomically. The
-        other arguments are as in `append`."""
-        packed = [
-            StreamAppend(stream, self._events(values, metadata), expected)
-            for stream, values, expected in parts
-        ]
-        return await append(self.base, packed, expected_tag, marks)
+        """Append `(stream, values, expected_version)` for several streams of one `{tag}` atomically. A
+        `StreamAppend` keeps its labels and timers. The other arguments are as in `append`."""
+        packed = []
+        for part in parts:
+            stream, values, expected = part
+            options = vars(part) if isinstance(part, StreamAppend) else {}
+            packed.append(StreamAppend(stream, self._events(values, metadata), expected, **options))
+        return await append(self.base, packed, expected_tag, marks, fail_if)
+
+    async def update(
+        self,
+        stream: str,
+        query: Match | Iterable[Match],
+        decide: Decide[list[V], V],
+        *,
+        attempts: int = ATTEMPTS,
+    ) -> AppendResult | None:
+        """Read the values that match `query` under the stream's `{tag}`, pass them to `decide`, and append
+        its result to the stream unless another event has matched meanwhile. Otherwise start again.
+
+        `decide` and the result are as in `Snapshots.update`. The last of `attempts` conflicts raises
+        `ConditionFailed`.
+        """
+        check_stream_id(stream)
+        tag, items = tag_of(stream), query_of("query", query)
+        if not tag:
+            raise InvalidRequest(f"a query applies under a {{tag}}, and stream {stream!r} has none")
+
+        async def load() -> tuple[list[V], Condition]:
+            page = await self.base.read_tag(tag, query=items, limit=None)
+            return [self.types.to_value(event) for event in page.events], Condition(items, page.last_number)
+
+        async def store(decision: Decision[V], condition: Condition) -> AppendResult:
+            return await self.append(stream, **vars(decision), fail_if=condition)
+
+        return await update(load, decide, store, attempts)
 
     def _events(self, values: Values[V], metadata: Mapping[str, Any] | None) -> list[NewEvent]:
         several: Sequence[Any]
@@ -216,6 +256,16 @@ class Typed(Generic[V]):
             async for page in stream_pages:
                 for event in page:
                     yield self.types.recorded(event)
+
+    async def find(
+        self, *classes: type[V], labels: Iterable[str], tag: str | None = None
+    ) -> AsyncGenerator[Recorded[V], None]:
+        """Iterate over the events of these classes (by default all registered ones) that have all the
+        `labels`, as the store's `find` does."""
+        types = self.types.event_types(*classes)
+        async with aclosing(self.base.find(labels, types=types, tag=tag)) as events:
+            async for event in events:
+                yield self.types.recorded(event)
 
     @overload
     def subscribe(

@@ -1,0 +1,76 @@
+"""The loop of `Snapshots.update` and `Typed.update`: load, decide, append, and retry after a conflict."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.arguments import whole_number
+from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.errors import ConditionFailed, WrongExpectedVersion
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.timers import Timer
+
+V = TypeVar("V")
+S = TypeVar("S")
+G = TypeVar("G")
+
+Values: TypeAlias = V | NewEvent | Sequence[V | NewEvent]
+"""One value or several. A `NewEvent` from `EventTypes.to_event` is appended unchanged."""
+
+ATTEMPTS = 20
+_FIRST_WAIT_S, _LONGEST_WAIT_S = 0.002, 0.25
+
+
+@dataclass(frozen=True)
+class Decision(Generic[V]):
+    """What the function of an `update` returns if it needs more than the values. The fields are the
+    arguments of `Typed.append`."""
+
+    values: Values[V]
+    _: KW_ONLY
+    labels: Sequence[str] = ()
+    timers: Sequence[Timer] = ()
+    cancel_timers: Sequence[str] = ()
+    metadata: Mapping[str, Any] | None = None
+
+
+Decided: TypeAlias = Decision[V] | Values[V] | None
+Decide: TypeAlias = Callable[[S], Decided[V] | Awaitable[Decided[V]]]
+
+
+async def update(
+    load: Callable[[], Awaitable[tuple[S, G]]],
+    decide: Decide[S, V],
+    append: Callable[[Decision[V], G], Awaitable[AppendResult]],
+    attempts: int,
+) -> AppendResult | None:
+    """`load` returns the state, and the expectation under which `append` stores a decision on that state.
+
+    Only a conflict of that append is retried. After `OutcomeUnknown`, a second decision could act twice.
+    """
+    whole_number("attempts", attempts)
+    conflicts = 0
+    while True:
+        state, expectation = await load()
+        decided: Any = decide(state)
+        if inspect.isawaitable(decided):
+            decided = await decided
+        decision = (
+            decided if isinstance(decided, Decision) else Decision([] if decided is None else decided)
+        )
+        has_no_values = type(decision.values) in (list, tuple) and not decision.values
+        if has_no_values and not (decision.timers or decision.cancel_timers):
+            return None
+        try:
+            return await append(decision, expectation)
+        except (WrongExpectedVersion, ConditionFailed):
+            conflicts += 1
+            if conflicts == attempts:
+                raise
+        await asyncio.sleep(backoff_s(conflicts - 1, _FIRST_WAIT_S, _LONGEST_WAIT_S, random.random()))
