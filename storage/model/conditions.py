@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
-from allsource.storage.model.labels import Condition
-from allsource.storage.model.partition import check_name, tag_of
+from allsource.storage.model.labels import Condition, check_label
+from allsource.storage.model.partition import tag_of
 
 
 class Matched(NamedTuple):
@@ -36,7 +36,7 @@ class Unfinished(NamedTuple):
 
 def check_condition(condition: Condition, streams: Sequence[str]) -> None:
     """Raise `InvalidRequest` unless an untrusted condition is valid for an append to these streams."""
-    tags = {tag_of(stream) for stream in streams}
+    tags = set(map(tag_of, streams))
     if len(tags) != 1 or "" in tags:
         raise InvalidRequest(
             "fail_if concerns the events of one {tag}, so the append must write events, and all its streams"
@@ -44,6 +44,6 @@ def check_condition(condition: Condition, streams: Sequence[str]) -> None:
         )
     for item in condition.query:
         for label in item.labels:
-            check_name(label, "a label")
+            check_label(label)
         for event_type in item.types:
             check_event_type(event_type)

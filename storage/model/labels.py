@@ -30,15 +30,26 @@ Labels = Annotated[tuple[str, ...], Meta(max_length=LABELS_MAX)]
 def labels_of(argument: str, values: object) -> tuple[str, ...]:
     """The labels that an argument names, each once and in its order. A label follows the rules of a stream
     id. Raises `InvalidRequest`."""
-    return _unique(argument, values, "labels", lambda label: check_name(label, "a label"), LABELS_MAX)
+    return _unique(argument, values, "labels", check_label, LABELS_MAX)
+
+
+def check_label(value: object) -> None:
+    """Raise `InvalidRequest` unless this is a valid label."""
+    check_name(value, "a label")
+
+
+def _is_list(values: Any) -> bool:
+    return type(values) in (list, tuple) or (
+        isinstance(values, Iterable) and not isinstance(values, str | bytes | dict)
+    )
 
 
 def _unique(
-    argument: str, values: object, plural: str, check: Callable[[object], None], most: int
+    argument: str, values: Any, plural: str, check: Callable[[object], None], most: int
 ) -> tuple[str, ...]:
-    if values is None:
+    if values is None or (type(values) is tuple and not values):
         return ()
-    if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
+    if not _is_list(values):
         raise InvalidRequest(f"{argument} must be a list of {plural}, not {describe_value(values)}")
     unique: dict[str, None] = {}
     for value in values:
@@ -72,7 +83,7 @@ def query_of(argument: str, values: Any) -> tuple[Match, ...]:
     """The items of a query, from one `Match` or several. Raises `InvalidRequest`."""
     if isinstance(values, Match):
         return (values,)
-    if isinstance(values, str | bytes | dict) or not isinstance(values, Iterable):
+    if not _is_list(values):
         raise InvalidRequest(f"{argument} must be a list of Match, not {describe_value(values)}")
     query = tuple(values)
     for number, item in enumerate(query):

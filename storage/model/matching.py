@@ -18,6 +18,7 @@ from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.entry import Part
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import TagSlice
+from allsource.storage.model.packing import new_tuple
 
 ANY_LABEL = ""
 """Stands for the index of all parts, with or without labels."""
@@ -35,6 +36,11 @@ def matches(query: Sequence[Match], labels: Collection[str], event_type: str) ->
         (not item.types or event_type in item.types) and all(label in labels for label in item.labels)
         for item in query
     )
+
+
+def with_type_sets(query: Sequence[Match]) -> list[Match]:
+    """The query in a form that is faster to match against many parts. It cannot be sent."""
+    return [new_tuple(Match, (item.labels, frozenset(item.types))) for item in query]
 
 
 def matching_offsets(

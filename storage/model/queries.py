@@ -111,8 +111,9 @@ def append_request(
         if isinstance(append, StreamAppend) and vars(append):
             check_stream_id(stream)
             own_labels = labels_of("labels", append.labels)
-            timers += timers_of(stream, append.timers)
-            cancelled += cancellations_of(stream, append.cancel_timers)
+            if append.timers != () or append.cancel_timers != ():
+                timers += timers_of(stream, append.timers)
+                cancelled += cancellations_of(stream, append.cancel_timers)
         if has_events(events):
             parts.append(part_of(stream, events, expected_version, compress=compress))
             labels.append(own_labels)

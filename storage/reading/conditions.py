@@ -17,7 +17,13 @@ from allsource.storage.model.deletions import DeletionState
 from allsource.storage.model.entry import Entry, Part
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import TagSlice
-from allsource.storage.model.matching import ANY_LABEL, candidate_parts, matches, matching_offsets
+from allsource.storage.model.matching import (
+    ANY_LABEL,
+    candidate_parts,
+    matches,
+    matching_offsets,
+    with_type_sets,
+)
 from allsource.storage.reading.runs import TagSequence, part_of
 
 WORK_MAX = 4096
@@ -25,6 +31,7 @@ WORK_MAX = 4096
 _LOOKUP_WORK = 8
 _ENTRY_BYTES_PER_ROW = 2048
 _EVENTS_PER_ROW = 4
+_COMPARISONS_PER_ROW = 8
 
 
 class ConditionSearch:
@@ -35,7 +42,7 @@ class ConditionSearch:
         self, tag: str, query: Sequence[Match], after: int, deletion: Callable[[str], DeletionState]
     ) -> None:
         self._tag = tag
-        self._query = query
+        self._query = with_type_sets(query)
         self._after = after
         self._deletion = deletion
         self._work = 0
@@ -62,6 +69,7 @@ class ConditionSearch:
 
     def in_part(self, part: Part, chunks: Callable[[], Iterable[Chunk]]) -> int:
         """The number of the first match in one of the tag's parts, or 0. Raises `Corrupt`."""
+        self._work += len(self._query) * len(part.types) // _COMPARISONS_PER_ROW
         if not any(matches(self._query, part.labels, event_type) for event_type in part.types):
             return 0
         self._work += 2 * _LOOKUP_WORK + part.count // _EVENTS_PER_ROW

@@ -13,7 +13,7 @@ from allsource.storage.model.entry import Entry, LocatedPart
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.finding import FindEvents, Scope, Search
 from allsource.storage.model.log import TagSlice
-from allsource.storage.model.matching import ANY_LABEL, candidate_parts, matching_offsets
+from allsource.storage.model.matching import ANY_LABEL, candidate_parts, matching_offsets, with_type_sets
 from allsource.storage.model.partition import SYSTEM_PREFIX, tag_of
 from allsource.storage.reading.committed import last_of
 from allsource.storage.reading.entries import RecentEntries
@@ -42,7 +42,7 @@ class LabelSearch:
         self._log = log
         self._entries = entries
         self._page = page
-        self._query = read.query or ()
+        self._query = with_type_sets(read.query or ())
         self._partition = partition
         self._tag = read.tag
         self._last = last
