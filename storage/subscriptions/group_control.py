@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple, Protocol
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import AccessDenied, InvalidRequest, MarkRefused, WrongExpectedVersion
-from allsource.storage.model.events import Event, Events, NewEvent
+from allsource.storage.model.events import Event, Events, NewEvent, new_event_id
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import EVERYTHING, Definition, GroupFilter
 from allsource.storage.model.groups import (
@@ -309,7 +309,8 @@ class GroupControl:
         """Replay the parked events of one stream or of all, and return their number. Events that fail again
         stay parked. A partition without a member is replayed by its next member."""
         wanted = [event for event in await self.parked() if stream in ("", event.stream)]
-        asked = NewEvent.json(REPLAY_ASKED, {"stream": stream})  # an ordered member knows it by its id
+        request = new_event_id().hex()  # an ordered member serves the links of all partitions at once
         for partition in sorted({event.partition for event in wanted}):
+            asked = NewEvent.json(REPLAY_ASKED, {"stream": stream, "request": request})
             await self._retry(lambda: self._store.append(self._links(partition), asked))  # noqa: B023
         return len(wanted)

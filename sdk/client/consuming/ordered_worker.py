@@ -198,7 +198,7 @@ class OrderedWorker:
         self._replays.put_nowait(link)
 
     async def _replay_when_asked(self) -> None:
-        """A request has a link with the same id in each partition. The first of them replays all
+        """A request has a link with the same `request` in each partition. The first replays all
         partitions, because a parked cause may be in a partition whose link has not arrived."""
         with suppress(RetryAbandoned):
             partitions, served = self._partitions, set()
@@ -206,8 +206,8 @@ class OrderedWorker:
                 [(each, name) for each in partitions for name in each.parking.replay_requested]
             )
             while (link := await unless_given_up(self._replays.get(), self._given_up)) is not None:
-                if link.id not in served:
-                    served.add(link.id)
+                if (request := str(link.json().get("request", link.id))) not in served:
+                    served.add(request)
                     await self._replay(list(self._parked_streams(link.json().get("stream"))))
 
     def _parked_streams(self, wanted: str | None) -> Iterator[tuple[_OrderedPartition, str]]:

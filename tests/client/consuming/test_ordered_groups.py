@@ -195,6 +195,24 @@ async def test_parked_causes_are_replayed_before_their_parked_effects(client, mo
     assert model.names == names_of(range(8))
 
 
+async def test_a_replay_tries_each_parked_event_once(client):
+    await write_chains(client, range(4))
+    calls = []
+
+    @client.consumer("g", ordered=True, poison="park", retry=Backoff(1))
+    async def fails(event, context):
+        calls.append(event.stream)
+        raise ValueError
+
+    async with running(fails):
+        await caught_up(client)
+        await client.group("g").replay()
+        await until(lambda: len(calls) >= 24)
+        await client.group("g").replay("order-1")
+        await until(lambda: len(calls) >= 25)
+    assert calls == [*await streams_by_time(client) * 2, "order-1"]
+
+
 async def test_an_event_that_crashes_members_is_found_and_parked(client, monkeypatch):
     async def nothing(self):
         """A killed process saves nothing."""
