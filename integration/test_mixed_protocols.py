@@ -1,4 +1,5 @@
-"""Libraries and nodes of release 0.3, which speak protocol 2, use deletions together with today's."""
+"""Libraries and nodes of release 0.3, which speak protocol 2, use deletions together with today's. Such a
+node is sent no condition."""
 
 from __future__ import annotations
 
@@ -10,11 +11,19 @@ import sys
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from allsource.client import Client, UpgradeRequired
+from allsource.client import (
+    Client,
+    Condition,
+    ConditionFailed,
+    NewEvent,
+    UpgradeRequired,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.events import new_event_id
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask
+from allsource.storage.model.partition import partition_of_tag
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, append_body, ask
 from tests.releases.builds import FORMAT_3, ROOT, build_of
 
 pytestmark = pytest.mark.tooling
@@ -43,6 +52,25 @@ async def subscribed_types(cluster: ClusterProcess, node_id: str, query: str) ->
             if (kind, name) == (b"event", b"data"):
                 types.append(json.loads(value)["type"])
     raise AssertionError(f"the subscription ended after {types}")
+
+
+async def check_that_conditions_are_never_stripped(
+    cluster: ClusterProcess, client: Client, owners: list[str]
+) -> None:
+    """Each of these appends must fail, so none may be stored."""
+    tags = {partition_of_tag(f"t{number}", 3): f"{{t{number}}}" for number in range(30)}
+    for partition, stream in tags.items():
+        is_old, event = owners[partition] == "n3", NewEvent.json("T")
+        await client.append(stream, NewEvent.json("T"))
+        with pytest.raises(UpgradeRequired if is_old else ConditionFailed):
+            await client.append(stream, event, fail_if=Condition([]))
+        with pytest.raises(UpgradeRequired if is_old else WrongExpectedVersion):
+            await client.append_many([(stream, event, "any"), (f"other{stream}", [], "exists")])
+        _, body = await ask(
+            cluster, "n1", f"/v1/streams/{stream}/events", append_body(fail_if={"query": []})
+        )
+        assert body["error"] == ("upgrade_required" if is_old else "condition_failed")
+        assert (await client.stream_info(stream)).current_version == 1
 
 
 async def test_both_libraries_and_forwarded_requests_see_the_same_deletions(clusters: Clusters) -> None:
@@ -76,6 +104,7 @@ async def test_both_libraries_and_forwarded_requests_see_the_same_deletions(clus
         assert refused.value.details["nodes"] == ["n3"]
         for stream in streams:
             await client.delete(stream, forever=True)
+        await check_that_conditions_are_never_stripped(cluster, client, owners)
     for node_id in cluster.ids:
         for stream in streams:
             assert (await ask(cluster, node_id, f"/v1/streams/{stream}"))[1]["error"] == "stream_deleted"
