@@ -788,7 +788,7 @@ def result_of_retry(
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
     kept = sum([chunk.count for chunks in content for chunk in chunks])
     is_intact = kept == sum([part.count for part in stored.parts])
-    labels = request.labels or ((),) * len(parts)
+    labels: Sequence[Sequence[str]] = request.labels or [() for _ in parts]
     counts = [sum([chunk.count for chunk in part.chunks]) for part in parts]
     labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
     if (

@@ -38,6 +38,14 @@ def test_an_import_restores_the_labels_of_an_export(cli, tmp_path, capsys, count
             assert labels_in(other, "erased") == [[], ["c"]]
 
 
+def test_the_output_of_tail_can_be_imported_with_its_labels(cli):
+    assert cli.load(lines(event(1, labels=["a"]), event(2)))[0] == 0
+    status, printed = cli("tail", "--json")
+    assert status == 0
+    assert cli.load(printed.replace('"s"', '"t"').encode())[0] == 0
+    assert labels_in(cli, "t") == [["a"], []]
+
+
 def test_undeleted_events_get_their_labels_back(cli):
     text = lines(event(1, labels=["a"]), event(2), event(3, labels=["b"]))
     assert cli.load(text)[0] == 0

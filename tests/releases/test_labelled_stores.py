@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -12,7 +13,7 @@ from allsource.storage.repository import open_repository
 from allsource.testing.node import MemoryNode
 from tests.releases.builds import FORMAT_2, FORMAT_3, build_of
 from tests.storage.postgres_server import PostgresServer
-from tests.support.postgres import sql
+from tests.support.postgres import open_postgres, sql
 
 pytestmark = pytest.mark.long
 
@@ -31,6 +32,13 @@ async def main():
         print(error.code)
 
 asyncio.run(main())
+"""
+OPEN_AS_NODE = """
+import sys
+from allsource.storage.postgres.storage import PostgresStorage
+from allsource.storage.postgres.target import parse_target
+
+PostgresStorage(parse_target(sys.argv[1]), cluster_id="c", node_id="n", partition_count=2).close()
 """
 
 
@@ -61,6 +69,19 @@ async def test_the_first_label_excludes_release_0_3(address: str) -> None:
         await events.truncate("s", 3)
     async with open_repository(address) as events:
         assert [event.labels for event in await events.read_stream("s")] == [(), ("x",)]
+
+
+@pytest.mark.postgres
+def test_a_node_reports_format_3_until_its_schema_has_the_tables_of_labels(server: PostgresServer) -> None:
+    owner = f"{server.dsn}&schema=node"
+    build_of(FORMAT_3).run("-c", OPEN_AS_NODE, owner)
+    server.psql(
+        "CREATE ROLE runner LOGIN; GRANT USAGE ON SCHEMA node TO runner;"
+        " GRANT ALL ON ALL TABLES IN SCHEMA node TO runner;"
+    )
+    for url, log_format in ((owner.replace("postgres@", "runner@"), 3), (owner, 4)):
+        with closing(open_postgres(url, cluster_id="c", node_id="n", partition_count=2)) as storage:
+            assert (storage.log_format_max, list(storage.verify(0))) == (log_format, [])
 
 
 @pytest.mark.postgres

@@ -19,7 +19,7 @@ def log_of(partition: int, entries: int) -> LogModel:
     log = LogModel(partition)
     log.configuration("n1", "n2", "n3", term=0)
     for number in range(entries):
-        log.events((f"s{partition}", 1 + number % 2), ("{t}", 1), term=3)
+        log.events((f"s{partition}", 1 + number % 2), ("{t}", 1), term=3, labels=["t"][: number % 2])
     return log
 
 

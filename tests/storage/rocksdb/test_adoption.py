@@ -33,6 +33,16 @@ KEPT, LOST, LATE = (
 )
 
 
+async def test_a_checkpoint_keeps_the_labels_and_their_format(tmp_path: Path) -> None:
+    async with RocksDBEventStreamRepository(tmp_path / "store") as events:
+        await events.append("s", NewEvent.json("T"), labels=["x"])
+        await events.checkpoint(tmp_path / "copy")
+    assert json.loads((tmp_path / "copy" / "FORMAT").read_text())["format"] == 8
+    async with RocksDBEventStreamRepository(tmp_path / "copy") as events:
+        assert [event.labels async for event in events.find(labels=["x"])] == [("x",)]
+    assert json.loads((tmp_path / "copy" / "FORMAT").read_text())["format"] == 7
+
+
 def checkpoint_of_a_node(path: Path) -> None:
     """A node's checkpoint with uncommitted events: some in a committed stream, and some in a new stream."""
     with closing(open_rocks(path.parent / "node")) as storage:

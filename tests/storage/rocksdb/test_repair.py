@@ -18,7 +18,7 @@ from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.rocksdb import purge
 from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage
-from tests.storage.contract import check_equal
+from tests.storage.contract import LABELS, check_equal
 from tests.storage.logs import LogModel
 from tests.support.rocksdb import (
     biggest_table,
@@ -59,7 +59,10 @@ def change(logs: list[LogModel], storage: RocksStorage, random: Random) -> None:
         log.cut(first)
         storage.write([log.write(truncate_from=first)])
     else:
-        storage.write([log.write(log.events(("s", 1), ("{t}", 2), term=2, seed=random.getrandbits(30)))])
+        seed = random.getrandbits(30)
+        storage.write(
+            [log.write(log.events(("s", 1), ("{t}", 2), term=2, seed=seed, labels=LABELS[: seed % 2]))]
+        )
 
 
 def assert_repaired(storage: RocksStorage, logs: list[LogModel]) -> None:
@@ -225,28 +228,29 @@ def repair_until_corrupt(storage: RocksStorage) -> int | None:
     return None
 
 
-def test_an_index_can_be_corrupt_too(tmp_path: Path) -> None:
+@pytest.mark.parametrize("family", ["ids", "tags"], ids=["ids", "labels"])
+def test_an_index_can_be_corrupt_too(tmp_path: Path, family: str) -> None:
     storage = open_rocks(tmp_path)
     logs = [LogModel(p) for p in range(2)]
     for log in logs:
-        storage.write([log.write(*[log.events((f"s{i}", 1)) for i in range(900)])])
-    storage._database.ids.flush(wait=True)
-    table = next(name for name in sizes(tmp_path, storage) if name)
+        storage.write([log.write(*[log.events((f"s{i}", 1), labels=LABELS[:1]) for i in range(900)])])
+    storage._database.families[family].flush(wait=True)
+    table = next(name for name in sizes(tmp_path, storage, family) if name)
     storage.close()
     flip(tmp_path / "db" / table, (tmp_path / "db" / table).stat().st_size // 3)
     storage = open_rocks(tmp_path)
     assert damaged_partitions(storage)
     assert storage._damage is not None
-    assert storage._damage.families == ["ids"]
+    assert storage._damage.families == [family]
     while storage.repair_step(1 << 20):
         pass
     assert_repaired(storage, logs)
     storage.close()
 
 
-def sizes(path: Path, storage: RocksStorage) -> Iterator[str]:
-    """The table files of `ids`."""
-    listed = storage._database.ids.property_value("rocksdb.sstables") or ""
+def sizes(path: Path, storage: RocksStorage, family: str = "ids") -> Iterator[str]:
+    """The table files of a column family."""
+    listed = storage._database.families[family].property_value("rocksdb.sstables") or ""
     for file in (path / "db").glob("*.sst"):
         if f" {int(file.stem)}:" in listed:
             yield file.name
