@@ -46,6 +46,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.append import settles
 from allsource.storage.model.backoff import backoff_s
+from allsource.storage.model.clock import is_administrative
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -171,8 +172,11 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
         case OutcomeUnknown():
             call.may_have_happened |= call.writes
             return RetryAction.LATER
-        case TimestampAhead() if not asked_to_wait_s(error) and not call.may_have_happened:
-            return RetryAction.SETTLE
+        case TimestampAhead() if not asked_to_wait_s(error):
+            if isinstance(call.request, AppendRequest) and is_administrative(call.request):
+                call.request = call.request._replace(after_us=0)
+                return RetryAction.LATER
+            return RetryAction.LATER if call.may_have_happened else RetryAction.SETTLE
         case Unavailable():
             return RetryAction.LATER
         case AccessDenied() | UpgradeRequired() if call.may_have_happened:

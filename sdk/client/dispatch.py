@@ -8,6 +8,7 @@ leaders (`monitor`).
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections.abc import Callable, Iterable, Mapping
 
@@ -20,7 +21,7 @@ from allsource.client.monitor import ClusterMonitor
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.requests import ClusterView, PageRead, Request, Result
-from allsource.storage.model.clock import HybridClock, newest_timestamp
+from allsource.storage.model.clock import GIVEN_UP, HybridClock, newest_timestamp
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner, UpgradeRequired
 
 SWEEP_S = 0.02
@@ -31,6 +32,8 @@ WATCHED_S = 0.25
 _PARTITIONS_MAX = 65_536
 _HINTS_MAX = 3
 _CLOSED = "this client was closed"
+
+_log = logging.getLogger("allsource.clock")
 
 
 class Dispatcher:
@@ -237,7 +240,8 @@ class Dispatcher:
             self._clock.advance(newest_timestamp(outcome))
             self._settle(call, call.own(outcome))
         elif isinstance(outcome, AllsourceError):
-            self._clock.learn_from(outcome)
+            if self._clock.learn_from(outcome):
+                _log.warning(GIVEN_UP, outcome.message)
             self._failed(call, outcome, connection)
         else:
             connection.pending[id_] = call  # retried with the connection's other unanswered calls

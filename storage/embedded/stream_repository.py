@@ -19,6 +19,7 @@ for memory and RocksDB, and `postgres.repository` for PostgreSQL.
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
@@ -58,7 +59,14 @@ from allsource.storage.model.append import (
 from allsource.storage.model.arguments import describe_value, flag, text, whole_number
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
-from allsource.storage.model.clock import AHEAD_MAX_US, HybridClock, too_far_ahead, with_after
+from allsource.storage.model.clock import (
+    AHEAD_MAX_US,
+    GIVEN_UP,
+    HybridClock,
+    is_administrative,
+    too_far_ahead,
+    with_after,
+)
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     EventIdConflict,
@@ -66,7 +74,6 @@ from allsource.storage.model.errors import (
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
-    Rejected,
     StreamDeleted,
     Unavailable,
 )
@@ -407,17 +414,27 @@ class EventStreamRepository(ABC):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         request = with_after(request, self._clock.after_us(partition))
-        after_us = request.after_us
+        if request.after_us > self._latest_us + AHEAD_MAX_US:
+            request = self._within_limit(partition, request)
         try:
-            if after_us > self._latest_us + AHEAD_MAX_US and after_us > self._now_us() + AHEAD_MAX_US:
-                raise too_far_ahead(partition, after_us, self._latest_us)
             appended = await self._append(partition, request, checked)
-        except Rejected as error:
+        except EventIdConflict as error:
             self._clock.learn_from(error)
             raise
         self._clock.advance(appended.timestamp_us, partition)
         self._appends.notify()
         return appended
+
+    def _within_limit(self, partition: int, request: AppendRequest) -> AppendRequest:
+        """Apply a leader's limit to `after_us`. Raises `TimestampAhead`."""
+        if request.after_us <= self._now_us() + AHEAD_MAX_US:
+            return request
+        error = too_far_ahead(partition, request.after_us, self._latest_us)
+        if self._clock.learn_from(error):
+            logging.getLogger("allsource.clock").warning(GIVEN_UP, error.message)
+        if not is_administrative(request):
+            raise error
+        return request._replace(after_us=0)
 
     def _now_us(self) -> int:
         """The time for an append. The limit on observed timestamps counts from the latest such time, so a

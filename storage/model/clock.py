@@ -20,9 +20,12 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.finding import FoundPage
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import PartitionPage, StreamPage, TagPage
+from allsource.storage.model.partition import SYSTEM_PREFIX
 from allsource.storage.model.times import rfc3339
 
 AHEAD_MAX_US = 5_000_000
+GIVEN_UP = "later appends are not ordered after events that are dated in the future: %s"
+"""The warning that a writer logs, because the code that gets the error may just retry."""
 _CREEP_US = 1_000_000
 """A partition that is dated in the future advances by a microsecond for each entry. This allows for a
 million of them."""
@@ -56,6 +59,12 @@ def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
     fields = list(request)  # three times as fast as `_replace`
     fields[_AFTER_AT] = after_us
     return new_tuple(AppendRequest, fields)
+
+
+def is_administrative(request: AppendRequest) -> bool:
+    """Whether the append is a deletion, or another record in a system stream. No wrong clock may block one,
+    so after `TimestampAhead` it is sent again without `after_us`."""
+    return bool(request.parts) and request.parts[0].stream.startswith(SYSTEM_PREFIX)
 
 
 def newest_timestamp(result: object) -> int:
@@ -112,8 +121,10 @@ class HybridClock:
         partition, so these may share a timestamp."""
         return 0 if partition == self._partition else self.seen_us
 
-    def learn_from(self, error: AllsourceError) -> None:
-        """Note what a rejection says about time. A conflict of ids can confirm that events are stored."""
+    def learn_from(self, error: AllsourceError) -> bool:
+        """Note what a rejection says about time, and return whether the clock gave a timestamp up.
+        A conflict of ids can confirm that events are stored."""
+        before_us = self.seen_us
         match error, error.details:
             case EventIdConflict(), {"timestamp_us": int(timestamp_us)}:
                 self.advance(timestamp_us)
@@ -121,6 +132,7 @@ class HybridClock:
                 pass
             case TimestampAhead(), {"after_us": int(after_us), "now_us": int(now_us)}:
                 self._give_up(after_us, now_us)
+        return self.seen_us < before_us
 
     def _give_up(self, after_us: int, now_us: int) -> None:
         """Give up an `after_us` that is too far ahead of a leader's time, and continue from that time.

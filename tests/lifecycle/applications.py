@@ -25,6 +25,7 @@ GROUPS: dict[str, dict[str, Any]] = {
     "totals": {"table": True, "poison": "stop", "on_deleted": "skip", "batch": 3},
     "mailer": {"poison": "park", "on_deleted": "raise", "concurrency": 2},
     "search": {"poison": "stop", "on_deleted": "raise", "notices": True},
+    "model": {"table": True, "poison": "stop", "on_deleted": "skip", "batch": 3, "ordered": True},
 }
 """The options of each group. The group with notices has a typed handler."""
 SUBSCRIBERS = {
@@ -32,6 +33,7 @@ SUBSCRIBERS = {
     "orders": {"prefix": "order-"},
     "order-1": {"stream": "order-1"},
     "several": {"prefix": ("log-1", "order-", "order-eu-")},
+    "ordered": {"ordered": True},
 }
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
-from allsource.client import Client
+from allsource.client import AppendResult, Client, TimestampAhead
 from tests.lifecycle.machines import Kill, Machines
 from tests.storage.postgres_server import PostgresServer
 
@@ -25,6 +26,22 @@ TIMEOUT_S = 60
 """The timeout of every request. It is reached only when something is wrong."""
 SECRET = "lifecycle-clients"
 _PORTS = cycle(free_ports(200))
+
+
+class RetryingClient(Client):
+    """Repeats an append after `TimestampAhead`, as the manual advises."""
+
+    rejected_timestamps = 0
+
+    def _append(self, *arguments: Any, **options: Any) -> Awaitable[AppendResult]:
+        return self._append_patiently(partial(super()._append, *arguments, **options))
+
+    async def _append_patiently(self, append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:
+        while True:
+            try:
+                return await append()
+            except TimestampAhead:
+                self.rejected_timestamps += 1
 
 
 class Cluster:
@@ -87,10 +104,10 @@ class Cluster:
         self.config.touch(mode=0o600)
         self.config.write_text(yaml.safe_dump(settings))
 
-    def client(self) -> Client:
+    def client(self) -> RetryingClient:
         """A client that does not compress, so that a search of the files finds the events' data."""
         addresses = [f"{node['host']}:{node['port']}" for node in self.members.values()]
-        return Client(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
+        return RetryingClient(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
 
     async def found(self) -> None:
         """Start all nodes for the first time, on empty or restored stores."""

@@ -53,6 +53,10 @@ class Stored:
     expired: bool = False
     """Whether a policy has allowed its deletion, now or earlier."""
     labels: tuple[str, ...] = ()
+    is_effect: bool = False
+    """Whether its writer had read the events of all earlier steps."""
+    cause: bytes = b""
+    """The key of an event of the same step that its writer had appended."""
 
     def __str__(self) -> str:
         return f"{self.stream} version {self.version}"

@@ -98,6 +98,12 @@ MUTANTS = {
         " truncate('log-1', 1)",
         "mailer has a lag of",
     ),
+    "appends-carry-no-timestamp": Mutant(
+        "client.client.with_after",
+        lambda request, after_us: request,
+        "react(); react()",
+        "before its cause",
+    ),
     "apply-accepts-an-empty-cluster": Mutant(
         "cli.members.command.is_empty",
         lambda statuses: False,

@@ -17,6 +17,7 @@ from tests.lifecycle.cluster import FOUNDERS, PARTITIONS
 from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
+from tests.lifecycle.ordering import causes_come_first, ordered_scan_is_true
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
 
 
@@ -31,6 +32,7 @@ async def check(world: World) -> None:
         await events_are_readable(world)
         await labels_are_found(world)
         await conditions_are_true(world)
+        await ordered_scan_is_true(world)
         groups = [world.groups[name] for name in world.model.filters]
         errors = filter(None, await asyncio.gather(*map(group_holds, groups), return_exceptions=True))
         for error in sorted(errors, key=lambda error: isinstance(error, NotYet)):
@@ -187,6 +189,8 @@ async def effects_happen_once(world: World, group: Group) -> None:
         require(count == 1, f"{group.name} has applied {events.get(key)} {count} times")
     is_true = world.model.has({key: tuple(place) for key, *place in effects})
     expect(is_true or not at_work(world, group.name), f"{group.name} runs on a table of another history")
+    if is_true and "ordered" in group.options:
+        causes_come_first(world, [key for key, _, _ in effects], f"the group {group.name}")
 
 
 async def events_are_handled(world: World, group: Group) -> None:

@@ -37,6 +37,7 @@ from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TIMEOUT_S, Cluster, fi
 from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
 from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
+from tests.lifecycle.ordering import causes_come_first
 from tests.lifecycle.world import Backup, World, expect, require
 
 STREAMS = ("order-1", "order-2", "order-4", "order-eu-1", "log-1", "log-2")
@@ -102,6 +103,7 @@ def note_stored(
         place = result.partition, result.first_position + n
         stored.append(Stored(one.id, stream, first + n, one.type, one.data, *place, now_us, world.step))
         stored[-1].labels = labels
+        stored[-1].is_effect = True
     model.events |= {event.key: event for event in stored}
     model.streams[stream] = Stream(stored[-1].version)
     model.appends[events[0].id] = [event.key for event in stored]
@@ -123,6 +125,22 @@ async def append(world: World, stream: str, count: int) -> None:
 @step(3)
 async def append_everywhere(world: World) -> None:
     await asyncio.gather(*[append(world, stream, 2) for stream in STREAMS])
+
+
+@step(3)
+async def react(world: World) -> None:
+    """Append to one stream after the other, while the nodes' clocks differ by up to 2 s."""
+    only_if(not world.wrong_clock)
+    clocks, model, cause = world.machines.clocks, world.model, b""
+    for number, node in enumerate(sorted(world.cluster.members)):
+        clocks.set_error(node, number % 3)
+    for stream in [name for name in STREAMS * 2 if model.streams.get(name, Stream()).state != "closed"]:
+        await append(world, stream, 1)
+        event = next(reversed(model.events.values()))
+        event.cause, cause = cause, event.key
+    for node in world.cluster.members:
+        clocks.set_error(node, 0)
+    clocks.advance(2)  # so that no event is dated in the future
 
 
 @step(4, which=range(8), altered=YES_NO)
@@ -453,6 +471,8 @@ async def subscribe(world: World, name: str) -> None:
     require(
         is_continued, f"the cursor of {name} has passed events that this cluster lacks, and is accepted"
     )
+    if selection.get("ordered"):
+        causes_come_first(world, got, f"the subscriber {name}")
     missed = [event for event in expected if event.key not in got]
     require(
         sorted(got) == sorted(e.key for e in expected if e.key in got and not e.deleted),
@@ -721,24 +741,23 @@ async def import_csv(world: World) -> None:
     await start_members(world, running)
 
 
-@step(1)
-async def migrate(world: World) -> None:
-    """Move to a new cluster by export and import. Streams keep their versions and deletions."""
-    only_if(world.model.events)
+@step(1, keep_times=YES_NO)
+async def migrate(world: World, keep_times: bool = False) -> None:
+    """Move to a new cluster by export and import. Streams keep their versions and deletions. Causes stay
+    before their effects only with the original times."""
+    only_if(world.model.events and not (keep_times and world.model.may_be_postdated))
     if len({event.id for event in world.model.events.values()}) < len(world.model.events):
         world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
     model = Model(len(world.clusters), old.events, old.streams)
     running = await change_cluster(world, model, world.new_cluster())
-    await world.run("import", file)
+    await world.run("import", file, *["--keep-times"] * keep_times)
     found = {key_of(event): event.position async for event in world.client.scan()}
     for event in model.events.values():
-        event.position, event.time_us, event.step = (
-            found.get(event.key, 0),
-            world.now_us(),
-            world.step,
-        )
+        event.position = found.get(event.key, 0)
+        if not keep_times:
+            event.time_us, event.step, event.is_effect, event.cause = world.now_us(), world.step, False, b""
     world.seen["migration with deletions"] += any(event.deleted for event in model.events.values())
     await restart_members(world, running)
 

@@ -13,16 +13,20 @@ EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
     widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
+    start_member('model', 'all'); react(); subscribe('ordered');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
     pass_time(); pass_time();
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger');
-    break_clock(0, -86400); kill_node(1); scavenge(); fix_clock(); restart_node();
+    break_clock(0, -86400); kill_node(1); subscribe('ordered');
+    scavenge(); fix_clock(); restart_node();
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
-    stop_member('search', True); resume_policies(); delete_group('search'); migrate(); subscribe('orders');
+    stop_member('search', True); subscribe('ordered');
+    resume_policies(); delete_group('search'); migrate(); subscribe('orders');
+    react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     take_seat('order-b-{hall}', 'delete'); apply_to_new_machines()
 """)
 

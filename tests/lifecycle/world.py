@@ -11,9 +11,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-from allsource.client import Client
 from tests.lifecycle.applications import GROUPS, SUBSCRIBERS, Group, Subscriber
-from tests.lifecycle.cluster import TIMEOUT_S, Cluster
+from tests.lifecycle.cluster import TIMEOUT_S, Cluster, RetryingClient
 from tests.lifecycle.machines import Machines, Output
 from tests.lifecycle.model import Model
 from tests.storage.postgres_server import PostgresServer
@@ -58,7 +57,7 @@ class World:
     """The current cluster with its model, and what outlives a cluster: applications, backups and clocks."""
 
     cluster: Cluster
-    client: Client
+    client: RetryingClient
 
     def __init__(
         self, machines: Machines, directory: Path, postgres: PostgresServer | None, seed: int, patience: int

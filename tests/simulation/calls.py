@@ -19,7 +19,7 @@ from allsource.client import Client
 from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
 from allsource.client.cluster_map import LeaderCache
 from allsource.client.errors import ClientClosed
-from allsource.cluster.protocol.requests import AppendRequest, PageRead, Request, Result
+from allsource.cluster.protocol.requests import AppendRequest, PageRead, ReadPartition, Request, Result
 from allsource.storage.model.clock import newest_timestamp
 from allsource.storage.model.errors import AllsourceError
 from tests.simulation.history import AppendOperation, History, Intent
@@ -145,8 +145,11 @@ class Calls:
         self._asked.add(node)
         handler = handler_of(node)
         left_ms = max(1, int((call.deadline - self._world.now / SECOND) * 1000))
-        if call.waits and not handler.keeps(call.partition):
-            left_ms = SHORT_WAIT_MS
+        is_ordered = isinstance(call.request, ReadPartition) and call.request.ordered
+        if (call.waits and not handler.keeps(call.partition)) or (is_ordered and not call.waits):
+            left_ms = (
+                SHORT_WAIT_MS  # if it is forwarded, the response may be lost, and only a timeout helps
+            )
         source = self._connection if call.waits else None
         node.do(handler.submit, call.request, left_ms, source, reply)
 

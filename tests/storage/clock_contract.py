@@ -105,6 +105,18 @@ class ClockContract:
                 assert (await events.append("a", new())).timestamp_us < clock() + 10
             assert len(await events.read_stream("a")) == 3
 
+    async def test_no_timestamp_blocks_a_deletion(
+        self, backend: RepositoryBackend, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        clock = Clock()
+        async with backend.make(clock=clock) as events:
+            await events.append("a", new())
+            events.observe(result_at(clock() + 3600 * SECOND_US))
+            assert (await events.erase("a")).timestamp_us < clock() + 10
+        assert [record.levelname for record in caplog.records if record.name == "allsource.clock"] == [
+            "WARNING"
+        ]
+
     async def test_a_partition_in_the_future_stays_usable_and_drags_no_other(
         self, backend: RepositoryBackend
     ) -> None:

@@ -1,0 +1,44 @@
+"""Ordered reading in a lifecycle run.
+
+The run's client reads every stream after each step. So whatever it appends in a step is caused by all
+events of earlier steps. The step `react` adds causes within a step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tests.lifecycle.model import Stored, key_of
+from tests.lifecycle.world import World, expect, require
+
+
+def causes_come_first(world: World, keys: Sequence[bytes], reader: str) -> None:
+    """No event that a reader got in this order precedes a cause. A partition that a wrong clock has dated
+    in the future voids that promise."""
+    if world.model.may_be_postdated:
+        return
+    events = [world.model.events[key] for key in keys if key in world.model.events]
+    places = {event.key: number for number, event in enumerate(events)}
+    latest: Stored | None = None
+    """The effect with the highest step so far."""
+    for number, event in enumerate(events):
+        require(not latest or latest.step <= event.step, f"{reader} gets {latest} before its cause {event}")
+        require(places.get(event.cause, 0) <= number, f"{reader} gets {event} before its cause")
+        if event.is_effect:
+            latest = event
+
+
+async def ordered_scan_is_true(world: World) -> None:
+    """An ordered scan has each readable event once, after its causes."""
+    is_due = world.model.may_be_postdated or not world.client.rejected_timestamps
+    require(is_due, "an append was rejected for its timestamp, though no event is dated in the future")
+    page = (2, 1000)[world.step % 2]
+    keys = [key_of(event) async for event in world.client.scan(ordered=True, page=page)]
+    require(len(keys) == len(set(keys)), "an ordered scan repeats an event")
+    causes_come_first(world, keys, "an ordered scan")
+    for event in world.model.events.values():
+        if event.deleted:
+            require(event.key not in keys, f"an ordered scan has the deleted {event}")
+        else:
+            check = expect if event.expired else require  # retention may just have deleted it
+            check(event.key in keys, f"an ordered scan lacks {event}")
