@@ -1,6 +1,6 @@
 """Measures `find` of ten events in a small and in a large store, each on three nodes.
 
-The appends have 25 events. Every second one has three labels: a correlation id of its own, one of many
+The appends have 50 events. Every second one has three labels: a correlation id of its own, one of many
 customers, and one of four regions. Between them, evenly over the whole load, go the single events that are
 searched for: ten for each search, in different streams. No label is searched twice, and the two stores take
 turns. The second row adds a region to the search, which an eighth of all events have.
@@ -18,7 +18,7 @@ from allsource.cli.output import echo_table, note
 from allsource.client import Client
 from scripts.benchmarks.shared import THREE_NODES, temporary
 
-APPEND_EVENTS = 25
+APPEND_EVENTS = 50
 FOUND_EVENTS = 10
 WRITERS = 64
 REGIONS = 4

@@ -93,7 +93,13 @@ from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, p
 from allsource.storage.model.labels import Condition, Labels, Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
-from allsource.storage.model.part_labels import check_labels, label_bytes, may_have_had, repeats_labels
+from allsource.storage.model.part_labels import (
+    check_labels,
+    check_not_erased,
+    label_bytes,
+    may_have_had,
+    repeats_labels,
+)
 from allsource.storage.model.partition import (
     DELETIONS,
     DOT_SEGMENTS,
@@ -434,6 +440,8 @@ def check_append(
         ]
     if len(checked) > 1:
         _check_together(checked, events_max)
+    if request.labels:
+        check_not_erased(request.parts, request.labels)
     return checked
 
 
@@ -448,6 +456,8 @@ def check_append_in_steps(
         steps = check_in_steps(part.chunks, events_max=events_max, event_bytes_max=event_bytes_max)
         checked.append((yield from steps))
     _check_together(checked, events_max)
+    if request.labels:
+        check_not_erased(request.parts, request.labels)
     return checked
 
 

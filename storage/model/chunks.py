@@ -65,6 +65,7 @@ PackedEvent = tuple[
     Annotated[int, msgspec.Meta(ge=JSON, le=BINARY)],
 ]
 _decode_events = msgspec.msgpack.Decoder(list[PackedEvent]).decode
+_ERASED_FIELDS = pack((b"", b"", JSON))[1:]
 _UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
 
@@ -155,6 +156,14 @@ def unpack_chunk(chunk: Chunk) -> list[PackedEvent]:
 def unpack_chunks(chunks: Iterable[Chunk]) -> list[PackedEvent]:
     """The same for several chunks, in order."""
     return [event for chunk in chunks for event in unpack_chunk(chunk)]
+
+
+def has_erased_event(chunk: Chunk) -> bool:
+    """Whether an event of a valid chunk reads as erased. It decodes the chunk only if its bytes may hold
+    one."""
+    return _ERASED_FIELDS in _raw(chunk) and any(
+        event[2:] == (b"", b"", JSON) for event in unpack_chunk(chunk)
+    )
 
 
 def decode_chunk(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from allsource.storage.model.chunks import Chunk, PackedEvent, unpack_chunks
+from allsource.storage.model.chunks import Chunk, PackedEvent, has_erased_event, unpack_chunks
 from allsource.storage.model.entry import Part
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON
@@ -24,6 +24,19 @@ def check_labels(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> Non
             raise InvalidRequest(f"the events of stream {stream!r} can have each label only once")
         if own and is_system_stream(stream):
             raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot have labels")
+
+
+def check_not_erased(
+    parts: Sequence[tuple[str, int, Sequence[Chunk]]], labels: Sequence[Sequence[str]]
+) -> None:
+    """Raise `InvalidRequest` if one of these valid parts gives labels to the copy of an erased event. No
+    read would show them, so nobody could find and erase them."""
+    for (stream, _, chunks), own in zip(parts, labels, strict=True):
+        if own and any(map(has_erased_event, chunks)):
+            raise InvalidRequest(
+                f"an event for stream {stream!r} is the copy of an erased one, which cannot have labels;"
+                " leave it out, or append it without labels"
+            )
 
 
 def label_bytes(labels: Iterable[Iterable[str]]) -> int:

@@ -9,8 +9,9 @@ from random import Random
 import pytest
 
 from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.batches import StoredBatch
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.labels import Match
 from allsource.storage.model.partition import partition_of
 from allsource.storage.repository import EventStreamRepository
@@ -163,6 +164,19 @@ class LabelContract:
             for event in before
         ]
         assert (await events.erase_by_label(["red", "green"])).streams == {}
+
+    async def test_the_copy_of_an_erased_event_cannot_get_labels(
+        self, events: EventStreamRepository
+    ) -> None:
+        await events.append("a", new(300))
+        await events.erase("a", [300])
+        copies = StoredBatch.of_events(await events.read_stream("a")).with_new_ids()
+        for part in (copies, copies[-1:]):  # compressed, and not
+            with pytest.raises(InvalidRequest):
+                await events.append("b", part, labels=["x"])
+        await events.append(StreamAppend("b", copies[:-1], labels=["x"]), StreamAppend("b", copies[-1:]))
+        await events.append("b", NewEvent("T", b"\xc4\x00\xc4\x00\x00", encoding=BINARY), labels=["x"])
+        assert (await events.erase_by_label(["x"])).events == 300
 
     async def test_bad_arguments_of_reads_by_label(self, events: EventStreamRepository) -> None:
         for labels in ([], None, "red", [""], [7]):
