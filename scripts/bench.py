@@ -13,6 +13,7 @@ from scripts.benchmarks.shared import command_line
 NAMES = (
     "headline",
     "subscriptions",
+    "ordering",
     "console",
     "joining",
     "retention",

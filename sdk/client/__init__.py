@@ -10,6 +10,7 @@ dispatch               sends and retries calls until their deadline
 inflight               bounds the calls in flight
 paging, unpacking      reads of several pages, and their results, decompressed within bounds
 feed                   the long polls behind subscriptions
+ordered_scan           a scan with causes before effects
 connection, dialler    one connection, and reconnecting
 opening                the first connection, and the check that all nodes are of one cluster
 cluster_map, monitor   which node leads each partition, and how the client finds out

@@ -46,6 +46,7 @@ from allsource.client.opening import (
     shut_out,
     two_clusters,
 )
+from allsource.client.ordered_scan import OrderedScan
 from allsource.client.paging import PAGE_EVENTS as PAGE_EVENTS
 from allsource.client.unpacking import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.handshake import DiallerConfig
@@ -103,7 +104,7 @@ from allsource.storage.model.retention import (
 from allsource.storage.model.subscriptions import Types, selection_of
 from allsource.storage.model.timers import PendingTimer, Timer
 from allsource.storage.subscriptions import searches
-from allsource.storage.subscriptions.ordered import OrderedScan, subscription_of
+from allsource.storage.subscriptions.ordered import subscription_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.searches import LabelErasure
 from allsource.storage.subscriptions.subscription import OnDeleted, Start, Subscription
@@ -702,8 +703,8 @@ class Client:
             0, None, size, False, prefix, types, not_types, since, until, consistency
         )
         if queries.is_ordered(ordered, first):
-            feed = self._feed.among(first.prefixes or first.prefix)
-            return OrderedScan(feed, first, queries.partition_numbers(partitions), prefetch_bytes).events()
+            chosen = queries.partition_numbers(partitions)
+            return OrderedScan(self._feed, first, chosen, prefetch_bytes).events()
         if prefetch_bytes is not None:
             raise InvalidRequest(
                 "prefetch_bytes is for an ordered scan; `page` bounds the memory of others"

@@ -22,7 +22,6 @@ from allsource.cluster.protocol.subscriptions import (
     span_of_missing,
 )
 from allsource.storage.model.errors import NotFound, Unavailable
-from allsource.storage.model.events import Event
 from allsource.storage.model.pages import TYPES_MAX
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
@@ -46,9 +45,9 @@ class ClientFeed(ClusterFeed):
         self._send = send
         self._prefix = prefix
 
-    def among(self, prefix: Prefix) -> ClientFeed:
-        """Return a feed for the streams with this prefix."""
-        return ClientFeed(self._dispatcher, self._send, prefix)
+    def among(self, prefix: Prefix, kind: type[ClientFeed] | None = None) -> ClientFeed:
+        """Return a feed for the streams with this prefix, of the class `kind` if it is given."""
+        return (kind or ClientFeed)(self._dispatcher, self._send, prefix)
 
     @property
     def partition_count(self) -> int:
@@ -75,18 +74,21 @@ class ClientFeed(ClusterFeed):
         asked = selection._replace(types=()) if has_too_many else selection
         read = read_of(source, first, asked, limit, waits=waits, history=history)
         try:
-            page, events = await fetch(partial(self._poll, source.partition), read)
+            page, call = await fetch(partial(self._poll, source.partition), read)
         except NotFound as missing:
             return span_of_missing(missing, first)
-        return span_of(page, events, first, selection)
+        return self._span_of(page, call, first, selection)
 
-    async def _poll(self, partition: int, read: PageRead) -> tuple[Page, list[Event]]:
+    def _span_of(self, page: Page, call: Call, first: int, selection: Selection) -> Span:
+        return span_of(page, events_of(page, call), first, selection)
+
+    async def _poll(self, partition: int, read: PageRead) -> tuple[Page, Call]:
         call = self._dispatcher().watch(read, partition, WAIT_S)
         try:
             page: Page = await call.future
         finally:
             call.future.cancel()  # the caller is gone, so do not retry at another node
-        return page, events_of(page, call)
+        return page, call
 
     async def _read_event(self, source: EventSource, number: int, history: int | None = None) -> Page:
         selection = Selection(prefix=self._prefix, notices=True)

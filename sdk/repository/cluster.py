@@ -32,6 +32,8 @@ from allsource.client.arguments import tls_context
 from allsource.client.calls import Call
 from allsource.client.client import Client
 from allsource.client.cluster_map import read_address
+from allsource.client.feed import ClientFeed
+from allsource.client.ordered_scan import OrderedScan
 from allsource.cluster.protocol.requests import ReadRequest
 from allsource.cluster.protocol.subscriptions import span_of
 from allsource.config.placeholders import variable_in
@@ -56,7 +58,7 @@ from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.queries import NO_LIMIT, Consistency, StreamsRead
 from allsource.storage.model.subscriptions import Selection, Span
 from allsource.storage.model.timers import PendingTimer
-from allsource.storage.subscriptions.ordered import OrderedScan, Read
+from allsource.storage.subscriptions.ordered import Read
 from allsource.storage.subscriptions.subscription import Feed
 
 SCHEME = "allsource"
@@ -99,7 +101,7 @@ class _RepositoryClient(Client):
         """Before `open`: continue with the repository's clock, which outlives its connections."""
         self._clock = clock
 
-    def feed(self, prefix: Prefix) -> Feed:
+    def feed(self, prefix: Prefix) -> ClientFeed:
         """The source of a subscription to streams with this prefix."""
         return self._feed.among(prefix)
 
@@ -263,7 +265,7 @@ class ClusterRepository(EventStreamRepository):
     async def _ordered_scan(
         self, read: ReadPartition, chosen: list[int] | None, size: int
     ) -> AsyncGenerator[Event, None]:
-        scan = OrderedScan(self._feed(read.prefixes or read.prefix), read, chosen, size)
+        scan = OrderedScan(self._link.feed(""), read, chosen, size)
         async with aclosing(scan.events()) as events:
             async for event in events:
                 yield event

@@ -33,7 +33,7 @@ from allsource.storage.model.subscriptions import EVENT_BYTES, Delivery, Span, s
 
 _NEVER = 1 << 64
 """Later than every timestamp and every round."""
-_EVENT_BYTES_AT_FIRST = 1024
+_EVENT_BYTES_AT_FIRST = 256
 """The size that is assumed of a partition's events before the first have arrived."""
 
 _timestamp_of = attrgetter("timestamp_us")
@@ -208,7 +208,7 @@ class OrderedMerge:
         for span in spans:
             size = size_of(span.events)
             if span.events:
-                partition.event_bytes = size // len(span.events)
+                partition.event_bytes = max(1, size // (len(span.events) + span.omitted))
             is_too_large = size > self._page_bytes and len(span.events) > 1 and not span.deleted
             if is_too_large:  # the events are larger than those before, so the rest is read again
                 span = _cut(span, self._page_bytes)

@@ -198,6 +198,8 @@ class Span(NamedTuple):
     reached_us: int = 0
     """No event from `next` on has a lower timestamp; 0 if that is unknown. It tells an ordered reader how
     far a filtered read has come."""
+    omitted: int = 0
+    """How many more events its page had than `events` has items. Only a scan omits any."""
 
     @property
     def reaches_the_end(self) -> bool:
@@ -215,7 +217,7 @@ class Span(NamedTuple):
             raise Corrupt(f"{source}: event {at} came where {before + 1} was next")
         if numbers[-1] >= self.next:
             raise Corrupt(f"{source}: a span up to {self.next} ends with event {numbers[-1]}")
-        absent = self.next - first - len(self.events)
+        absent = self.next - first - len(self.events) - self.omitted
         if not (absent if selection.matches_all else 0) <= self.deleted <= absent:
             raise Corrupt(
                 f"{source}: a span from {first} to before {self.next} lacks {pluralize(absent, 'event')},"

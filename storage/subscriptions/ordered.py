@@ -16,8 +16,6 @@ from typing import Any, TypeAlias
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.ordering import Fetch, OrderedMerge
-from allsource.storage.model.pages import ReadPartition
-from allsource.storage.model.queries import checked_partition
 from allsource.storage.model.subscriptions import Delivery, EventSource, Selection, Span
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
@@ -318,40 +316,3 @@ def _waiting_error(partitions: Sequence[int]) -> Unavailable:
 def subscription_of(feed: Feed, selection: Selection, **options: Any) -> Subscription:
     """A `Subscription` with these arguments, which is ordered if its selection is."""
     return (OrderedSubscription if selection.ordered else Subscription)(feed, selection, **options)
-
-
-class OrderedScan(OrderedSubscription):
-    """An ordered read of a cluster's partitions (None: all) that ends with the events that they have now.
-    `read` has its filters and page size."""
-
-    _follows = False
-
-    def __init__(
-        self, feed: Feed, read: ReadPartition, partitions: Sequence[int] | None, prefetch_bytes: int | None
-    ) -> None:
-        selection = Selection(
-            prefix=read.prefixes or read.prefix,
-            types=read.types,
-            not_types=read.not_types,
-            ordered=True,
-            since_us=read.since_us,
-            until_us=read.until_us,
-        )
-        super().__init__(feed, selection, page=read.limit, prefetch_bytes=prefetch_bytes)
-        self._chosen = partitions
-
-    def _select_sources(self) -> list[EventSource]:
-        if self._chosen is None:
-            return super()._select_sources()
-        count = self._partition_count
-        return [EventSource("partition", checked_partition(number, count)) for number in self._chosen]
-
-    async def events(self) -> AsyncGenerator[Event, None]:
-        """Open the scan, and iterate over its events."""
-        async with self:
-            while not self.is_caught_up:
-                events = (await self._next_delivery()).events
-                if self._reader is not None and self.is_caught_up:
-                    events = self._reader.merge.without_later(events)
-                for event in events:
-                    yield event

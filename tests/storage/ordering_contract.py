@@ -55,6 +55,17 @@ class OrderingContract:
         assert await scan(some) == [event for event in stored if event.partition in some]
         assert await scan([]) == []
 
+    async def test_an_ordered_scan_merges_bulk_appends(self, api: Any, prefix: str) -> None:
+        first = 0
+        for number, count in enumerate((300, 1, 40, 2, 20, 100)):
+            events = [NewEvent.json("Odd" if n % 2 else "Even", n) for n in range(first, first + count)]
+            await api.append(f"{prefix}{number % 3}", events, labels=[f"append:{number}"])
+            first += count
+        for options in ({}, {"page": 33}, {"prefetch_bytes": 100_000, "types": ["Odd"]}):
+            read = [event async for event in api.scan(prefix=prefix, ordered=True, **options)]
+            assert numbers_in(read) == list(range(1, first, 2) if "types" in options else range(first))
+            assert (read[0].labels, read[-1].labels) == (("append:0",), ("append:5",))
+
     async def test_an_ordered_scan_ends_although_its_reader_appends(self, api: Any, prefix: str) -> None:
         await write_chain(api, prefix, range(10))
         read = []
