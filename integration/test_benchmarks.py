@@ -109,3 +109,10 @@ def test_find_is_measured_in_two_stores(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "find", *options)
     assert len(re.findall(r"label(?:\W+\d+\.\d\d){3}", table)) == 2
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+def test_ordered_reading_is_compared_with_unordered_reading(scratch):
+    options = ("--events", "500", "--singles", "100", "--rounds", "1", "--rate", "100", "--seconds", "0.2")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "ordering", *options)
+    assert [table.count(row) for row in ("of unordered", "MiB at most", "p99", "idle")] == [2, 2, 4, 1]
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])

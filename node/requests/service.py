@@ -50,7 +50,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Deadlines, Reply, RequestContext, RequestSource, respond
-from allsource.node.requests.read.long_polls import LongPolls
+from allsource.node.requests.read.long_polls import TICK_US, LongPolls
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, leaving
@@ -129,6 +129,8 @@ class Service:
         self._describe = describe
         self._deadlines = Deadlines()
         self._timer: asyncio.TimerHandle | None = None
+        self._sweeps_soon = False
+        """Whether the timer is due within `SWEEP_S`."""
 
     # -- incoming requests
 
@@ -209,8 +211,8 @@ class Service:
             request_id,
         )
         self._deadlines.add(context)
-        if self._timer is None:
-            self._timer = self._loop.call_later(SWEEP_S, self._sweep)
+        if not self._sweeps_soon:
+            self._schedule_sweep(SWEEP_S)
         self._start(context)
 
     def _partition_of_append(self, request: AppendRequest, is_trusted: bool) -> int:
@@ -291,15 +293,23 @@ class Service:
                 wait_queue.refuse(partition, decision.error)
 
     def _sweep(self) -> None:
-        """Expire and retry requests. Runs every `SWEEP_S` while any request is in flight."""
-        self._timer = None
+        """Expire and retry requests. Runs every `SWEEP_S` while any request is in flight, but only once a
+        tick while all of them are long polls, so that idle subscriptions cost little."""
+        self._timer, self._sweeps_soon = None, False
         try:
             self._expire()
             self._retry_waiting()
             self._retries.add(self._forwarding.take_back())
         finally:  # a failed sweep must still schedule the next
-            if self._deadlines:
-                self._timer = self._loop.call_later(SWEEP_S, self._sweep)
+            if self._deadlines.count > self._reads.long_polls.count:
+                self._schedule_sweep(SWEEP_S)
+            elif self._deadlines:
+                self._schedule_sweep((TICK_US - self.now_us() % TICK_US) / 1e6 + SWEEP_S / 2)
+
+    def _schedule_sweep(self, delay_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._sweeps_soon = self._loop.call_later(delay_s, self._sweep), delay_s <= SWEEP_S
 
     def _expire(self) -> None:
         self._reads.long_polls.poll()
