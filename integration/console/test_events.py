@@ -145,7 +145,14 @@ def test_timers_are_listed_for_the_store_and_for_their_stream(page, cluster):
     expect(page.get_by_role("region", name="Data")).to_contain_text("1.5")
     link(page, "timed-1").click()
     expect(timer_rows(page).locator(".event-number")).to_have_text([name, "last"])
-    post(cluster, "timed-1", cancel_timers=[name, "last"])
+    more = [f"more-{n}" for n in range(4)]
+    post(cluster, "timed-1", timers=[timer(each, 2910 + n) for n, each in enumerate(more)])
+    expect(timer_rows(page)).to_have_count(5)
+    link(page, "Show all").click()
+    expect(timer_rows(page).locator(".event-number")).to_have_text([name, "last", *more])
+    link(page, "timed-1").click()
+    expect(timer_rows(page)).to_have_count(5)
+    post(cluster, "timed-1", cancel_timers=[name, "last", *more])
     expect(page.get_by_role("region", name="Pending timers")).to_be_hidden()
     post(cluster, "timed-2", cancel_timers=["middle"])
 

@@ -124,6 +124,7 @@ def test_no_view_scrolls_sideways_in_a_narrow_window(page: Page, cluster: Nodes)
         expect(page.get_by_role("heading", level=1)).to_be_visible()
         expect(page.locator(".loading:visible")).to_have_count(0)
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, route
+    expect(page.get_by_role("link", name=SECTIONS[-1], exact=True)).to_be_in_viewport(ratio=1)
     assert cluster.call("POST", path, {"cancel_timers": [timer["name"]]})[0] == 201
 
 

@@ -1,23 +1,27 @@
-/** The pending timers of the whole store, the earliest first. */
+/** The pending timers of the whole store, or of the `stream` in the URL, the earliest first. */
 import { h } from "../../lib/dom.js";
 import { count, duration, plural } from "../../lib/format.js";
 import { cluster, onCluster } from "../../lib/session.js";
 import { badge, card, empty, facts, loading, update } from "../../lib/ui.js";
+import { sourceLink } from "../streams/links.js";
 import { PAGE_EVENTS } from "../streams/source.js";
-import { followTimers, timerList } from "../streams/timers.js";
+import { followTimers, STREAM_TIMERS, timerList } from "../streams/timers.js";
 
 export function renderTimers(content, params, signal) {
+  const stream = params.get("stream");
   const [totals, body] = [h("div"), h("div", null, card(null, loading()))];
   content.append(totals, body);
-  const drawTotals = () => update(totals, cluster().timers && card(null, totalsOf(cluster())));
+  const drawTotals = () => update(totals, !stream && cluster().timers && card(null, totalsOf(cluster())));
   drawTotals();
   onCluster(drawTotals, signal);
-  followTimers(body, "/v1/timers", { limit: PAGE_EVENTS }, ({ timers, complete }, now) => {
+  const [path, query] = stream ? [STREAM_TIMERS, { id: stream }] : ["/v1/timers", { limit: PAGE_EVENTS }];
+  followTimers(body, path, query, ({ timers, complete = true }, now) => {
+    const title = ["Pending timers", stream && [" of ", sourceLink("stream", stream)]];
     const hint = complete ? plural(timers.length, "timer") : `The ${count(timers.length)} that are due first`;
     const nothing = complete
       ? empty("No pending timers", "An append sets a timer. It leaves this list when it fires.")
       : empty("No timers found", "The node examined only the earliest timers. A stream's page lists all of its own.");
-    return card({ title: "Pending timers", hint: timers.length > 0 && hint }, timers.length ? timerList(timers, now, true) : nothing);
+    return card({ title, hint: timers.length > 0 && hint }, timers.length ? timerList(timers, now, !stream) : nothing);
   }, signal);
 }
 

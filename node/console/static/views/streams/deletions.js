@@ -30,8 +30,8 @@ export async function deleteStream(stream) {
     h("p", null, "Deleted events cannot be brought back."),
     choice("truncate", "Older events only", "Truncates the stream below a version."),
     beforeField,
-    choice("delete", "All events", "A later append reopens the stream."),
-    choice("forever", "All events, forever", "The name can never be used again."),
+    choice("delete", "All events", "Also cancels its timers. A later append reopens the stream."),
+    choice("forever", "All events, forever", "Also cancels its timers. The name can never be used again."),
     guard.element,
   ];
   if (!(await confirmTyped({ title: ["Delete from ", name(stream)], body, name: stream, action: "Delete" }))) return;
@@ -48,7 +48,7 @@ export async function deleteStream(stream) {
 /** Erases all events of a stream. */
 export async function eraseStream(stream) {
   const guard = versionGuard(await versionOf(stream));
-  const body = [h("p", null, `Removes the data and metadata of every event in the stream. ${ERASURE}`), guard.element];
+  const body = [h("p", null, `Removes the data, metadata and labels of every event in the stream, and cancels its timers. ${ERASURE}`), guard.element];
   if (!(await confirmTyped({ title: ["Erase ", name(stream)], body, name: stream, action: "Erase" }))) return;
   await send("POST", "/v1/streams/-/erase", { query: { id: stream }, body: { expected_version: guard.expected() } });
   finish("Erased the stream's events");
@@ -57,7 +57,7 @@ export async function eraseStream(stream) {
 /** Erases one event. */
 export async function eraseEvent({ stream, version }) {
   const title = [`Erase version ${count(version)} of `, name(stream)];
-  const body = `Removes the data and metadata of this event. ${ERASURE}`;
+  const body = `Removes the data, metadata and labels of this event. ${ERASURE}`;
   if (!(await confirmTyped({ title, body, name: stream, action: "Erase" }))) return;
   await send("POST", "/v1/streams/-/erase", { query: { id: stream }, body: { versions: [version] } });
   finish(`Erased version ${count(version)}`);

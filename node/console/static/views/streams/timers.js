@@ -3,19 +3,25 @@ import { request } from "../../lib/api.js";
 import { h, name } from "../../lib/dom.js";
 import { duration, plural, time } from "../../lib/format.js";
 import { poll } from "../../lib/poll.js";
-import { badge, card, errorBox, update } from "../../lib/ui.js";
+import { href } from "../../lib/router.js";
+import { badge, card, notice, update } from "../../lib/ui.js";
 import { parseEvents } from "./json.js";
 import { labelLinks, sourceLink } from "./links.js";
 import { payloadOf, payloadView } from "./payload.js";
 import { dataCell, eventFacts } from "./rows.js";
 
+export const STREAM_TIMERS = "/v1/streams/-/timers";
 const POLL_MS = 5000;
+const NEXT_TIMERS = 5;
 
-/** A stream's pending timers, as an element that is empty while there are none. */
+/** A stream's next timers, as an element that is empty while there are none. */
 export function streamTimers(stream, signal) {
   const element = h("div");
-  followTimers(element, "/v1/streams/-/timers", { id: stream }, ({ timers }, now) =>
-    timers.length > 0 && card({ title: "Pending timers", hint: plural(timers.length, "timer") }, timerList(timers, now, false)), signal);
+  followTimers(element, STREAM_TIMERS, { id: stream }, ({ timers }, now) => {
+    const actions = timers.length > NEXT_TIMERS && h("a", { class: "button", href: href("/timers", { stream }) }, "Show all");
+    return timers.length > 0 &&
+      card({ title: "Pending timers", hint: plural(timers.length, "timer"), actions }, timerList(timers.slice(0, NEXT_TIMERS), now, false));
+  }, signal);
   return element;
 }
 
@@ -34,7 +40,9 @@ export function followTimers(element, path, query, draw, signal) {
       if (!isPaused()) update(element, draw(found, now));
     } catch (error) {
       if (error.name !== "ApiError") throw error;
-      update(element, errorBox({ code: error.code, message: `The timers did not load: ${error.message}` }));
+      // A cluster accepts no timers until all its nodes are upgraded.
+      if (error.code === "upgrade_required") update(element, draw({ timers: [], complete: true }));
+      else update(element, notice("warn", `The timers did not load: ${error.message}`));
     }
   }, POLL_MS, signal);
 }
