@@ -55,7 +55,7 @@ def rules() -> list[int]:
 
 
 def test_every_rule_has_its_own_number() -> None:
-    assert sorted(rules()) == list(range(1, 45))
+    assert sorted(rules()) == list(range(1, 46))
 
 
 def test_every_rule_that_is_cited_exists() -> None:
@@ -75,7 +75,7 @@ def test_no_rule_of_another_paper_is_cited() -> None:
 def test_every_checker_that_is_cited_exists() -> None:
     listed = RULES.read_text().split("## Checkers")[1]
     known = {int(number) for number in re.findall(r"^(\d+)\. ", listed, re.MULTILINE)}
-    assert known == set(range(1, 12))
+    assert known == set(range(1, 13))
     wrong = [f"{where}: checker {what}" for where, what in cited(_CHECKER) if not numbers(what) <= known]
     assert not wrong, "\n".join(["", *wrong])
 

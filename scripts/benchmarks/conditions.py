@@ -21,12 +21,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
+from uuid import uuid4
 
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.measure import Meter, closed_loop
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.output import echo_table, note
-from allsource.client import Condition, Match
+from allsource.client import Client, Condition, Match
 from scripts.benchmarks.peers.system import Servers
 from scripts.benchmarks.shared import THREE_NODES, temporary
 
@@ -48,30 +50,23 @@ class Rate(NamedTuple):
         )
 
 
-async def measure(config: Path, variant: str, writers: int, seconds: float) -> Rate:
-    """One variant on a new cluster."""
-    events, last_numbers = Events(), [0] * writers
-    async with temporary(config) as (cluster, client):
-        await cluster.settled()
+async def measure(
+    cluster: ClusterProcess, client: Client, variant: str, writers: int, seconds: float
+) -> Rate:
+    """One variant under a new tag."""
+    events, last_numbers, tag = Events(), [0] * writers, uuid4().hex[:8]
 
-        async def append(writer: int) -> int:
-            labels = () if variant == PLAIN else [f"writer:{writer}"]
-            condition = Condition([Match(labels)], last_numbers[writer]) if variant == CONDITIONAL else None
-            result = await client.append(
-                f"{writer}{{bench}}", events.next(), labels=labels, fail_if=condition
-            )
-            last_numbers[writer] = result.tag_number
-            return 1
+    async def append(writer: int) -> int:
+        labels = () if variant == PLAIN else [f"writer:{writer}"]
+        condition = Condition([Match(labels)], last_numbers[writer]) if variant == CONDITIONAL else None
+        result = await client.append(f"{writer}{{{tag}}}", events.next(), labels=labels, fail_if=condition)
+        last_numbers[writer] = result.tag_number
+        return 1
 
-        result = await closed_loop(
-            variant,
-            "appends",
-            append,
-            workers=writers,
-            seconds=seconds,
-            warm_up_s=WARM_UP_SHARE * seconds,
-            nodes=list(cluster.nodes.values()),
-        )
+    nodes, warm_up_s = list(cluster.nodes.values()), WARM_UP_SHARE * seconds
+    result = await closed_loop(
+        "", "", append, workers=writers, seconds=seconds, warm_up_s=warm_up_s, nodes=nodes
+    )
     return Rate.of(result.units, result.seconds, result.server_cpu, result.client_cpu)
 
 
@@ -110,13 +105,15 @@ async def run(rounds: int = 5, seconds: float = 4.0, writers: int = 64, config: 
     if not peer:
         note("UmaDB is not measured: pip install umadb")
     rates: dict[tuple[str, str], list[Rate]] = {}
-    for number in range(1, rounds + 1):
-        note(f"round {number} of {rounds}")
-        for variant in (PLAIN, LABELLED, CONDITIONAL):
-            rate = await measure(config, variant, writers, seconds)
-            rates.setdefault(("allsource", variant), []).append(rate)
-        for variant in (PLAIN, CONDITIONAL) if peer else ():
-            rates.setdefault((peer, variant), []).append(await measure_umadb(variant, writers, seconds))
+    async with temporary(config) as (cluster, client):
+        await cluster.settled()
+        for number in range(1, rounds + 1):
+            note(f"round {number} of {rounds}")
+            for variant in (PLAIN, LABELLED, CONDITIONAL):
+                rate = await measure(cluster, client, variant, writers, seconds)
+                rates.setdefault(("allsource", variant), []).append(rate)
+            for variant in (PLAIN, CONDITIONAL) if peer else ():
+                rates.setdefault((peer, variant), []).append(await measure_umadb(variant, writers, seconds))
     rows = []
     for (store, variant), measured in rates.items():
         pairs = zip(measured, rates[store, PLAIN], strict=True)
