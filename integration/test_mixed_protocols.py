@@ -23,7 +23,9 @@ from allsource.storage.model.append import deletion_request
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.events import new_event_id
 from allsource.storage.model.partition import partition_of_tag
+from allsource.testing.node import MemoryNode
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, append_body, ask
+from tests.client.consuming.members import caught_up, running
 from tests.releases.builds import FORMAT_3, ROOT, build_of
 
 pytestmark = pytest.mark.tooling
@@ -102,9 +104,29 @@ async def test_both_libraries_and_forwarded_requests_see_the_same_deletions(clus
         with pytest.raises(UpgradeRequired) as refused:
             await client._append_reserved(request, None)  # as an import does
         assert refused.value.details["nodes"] == ["n3"]
+        with pytest.raises(UpgradeRequired):
+            await client.read_partition(owners.index("n3"), prefix=["new-", "other-"])
         for stream in streams:
             await client.delete(stream, forever=True)
         await check_that_conditions_are_never_stripped(cluster, client, owners)
     for node_id in cluster.ids:
         for stream in streams:
             assert (await ask(cluster, node_id, f"/v1/streams/{stream}"))[1]["error"] == "stream_deleted"
+
+
+async def test_a_member_of_0_3_gets_no_partitions_of_a_group_that_it_would_misread() -> None:
+    async def ignore(event: object, context: object) -> None: ...
+
+    async def partitions_of_old_member() -> int:
+        program = PROGRAM.with_name("join_group.py")
+        command = [*build_of(FORMAT_3).python, str(program), node.secret, node.address]
+        return int(await asyncio.to_thread(subprocess.check_output, command))
+
+    with MemoryNode(partitions=2) as node:
+        async with node.client(timeout_s=PATIENCE_S) as client:
+            for options in ({"prefix": ["order-", "payment-"]}, {"ordered": True}):
+                async with running(client.consumer("g", **options)(ignore)):
+                    await caught_up(client)
+                assert await partitions_of_old_member() == 0
+                await client.group("g").reset_filter()
+            assert await partitions_of_old_member() == 2
