@@ -41,6 +41,9 @@ class Completeness:
         self._deletions += 1
         self._is_whole = not self.in_export
 
+    def timer(self) -> None:
+        self._is_whole = not self.in_export
+
     def agrees_with(self, end: SectionEnd) -> bool:
         """Whether no line before this one is missing."""
         return (end.count, end.deletions) == (self.events, self._deletions)

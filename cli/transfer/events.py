@@ -163,6 +163,10 @@ class EventReader:
         is_foreign = self._names is not None and not in_export
         return "deletion" in fields and not is_foreign and fields.keys() <= {"deletion", "timestamp"}
 
+    def is_timer(self, fields: Fields, *, in_export: bool) -> bool:
+        """Whether an object is a timer line."""
+        return fields.keys() == {"timer"} and (in_export or self._names is None)
+
     def _time_in(self, fields: Fields, key: str) -> int:
         return time_in(fields, key) if self._keep_times else 0
 

@@ -24,6 +24,7 @@ from allsource.cli.transfer.lines import (
     DeletionLine,
     Header,
     SectionEnd,
+    TimerLine,
     founding_digest,
     lines_of,
     new_export_id,
@@ -41,6 +42,7 @@ from allsource.cli.transfer.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
+from allsource.cli.transfer.timers import digest_of, pending_at, without_cancelled
 from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
@@ -99,10 +101,11 @@ def export(
     exported as separate events.
 
     If FILE already contains an export, the command resumes where that export ended or was interrupted. Run
-    it again with the same options to add new events and new deletions.
+    it again with the same options to add new events and new deletions. Each run ends with the timers that
+    are pending then.
 
     --format parquet writes one directory for each day, for DuckDB, Polars or Spark. It needs the extra
-    `parquet`. The deletions are in FILE.deletions.parquet.
+    `parquet`. The deletions are in FILE.deletions.parquet. Timers are left out.
     """
     _check_destination(file, form)
     selection = selection_of(None, tag, None, prefix or None, types, not_types)
@@ -128,6 +131,9 @@ def export(
             note(f"{place} is intact up to that point; run the same command to resume")
         raise
     note(f"{pluralize(command.written, 'event')} exported to {place}")
+    if command.timers:
+        what_happened = "exported" if form == "jsonl" else "left out; only JSON lines can hold them"
+        note(f"{pluralize(command.timers, 'pending timer')} {what_happened}")
     if command.deleted:  # scavenging makes it unknown whether a deleted event was selected
         note(f"up to {pluralize(command.deleted, 'event was', 'events were')} deleted before the export")
     if command.deleted_from:
@@ -198,6 +204,10 @@ class Export:
         """How many events this run has written."""
         self.deleted_from: set[str] = set()
         """The streams whose deletions this run has written."""
+        self.timers = 0
+        """How many of the selected timers are pending."""
+        self._timers_digest = ""
+        """Of the timer lines with which the file ends."""
         self._selection = selection
         self._start = start
         self._what = what
@@ -224,6 +234,7 @@ class Export:
                 async with subscribed(client, self._selection, after=existing.mark.after) as events:
                     self._count, self._deletions = existing.mark.count, existing.mark.deletions
                     self._deletion_cursor = dict(existing.mark.deletion_cursor)
+                    self._timers_digest = existing.mark.timers_digest
                     sink = ResumedSink(path, file, existing.size)
                     await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
 
@@ -255,6 +266,9 @@ class Export:
                         self.progress.end()
                     self.written += await asyncio.to_thread(dataset.end_run, cursor, time.time_ns() // 1000)
                 await self._replace_deletions(client, header.partitions, deletions_path(path))
+                self.timers = len(
+                    (await pending_at(client, self._selection, now.numbers_in(cursor))).timers
+                )
 
     async def _replace_deletions(self, client: Client, partitions: int, path: Path) -> None:
         """Write the deletions of a Parquet export. If they cannot be read, the last ones stay."""
@@ -369,8 +383,9 @@ class Export:
         *,
         is_open: bool,
     ) -> None:
-        """Write the events up to `now`, and then the deletions, which so explain every missing event.
-        `is_open`: the file lacks its closing line. On cancellation, the lines written so far are kept."""
+        """Write the events up to `now`, then the deletions, which so explain every missing event, and then
+        the timers. `is_open`: the file lacks its closing line. On cancellation, the lines written so far
+        are kept."""
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
 
         def write(text: bytes, *, is_last: bool = False) -> None:
@@ -384,11 +399,18 @@ class Export:
 
         try:
             async with reporting_outages(events):
-                async for exported, cursor in self._batches(events, now):
-                    text = lines_of(StoredBatch.of_events(exported))
-                    self._count += len(exported)
-                    self.written += len(exported)
-                    write(text, is_last=not now.missing(cursor))
+                while True:
+                    async for exported, cursor in self._batches(events, now):
+                        text = lines_of(StoredBatch.of_events(exported))
+                        self._count += len(exported)
+                        self.written += len(exported)
+                        write(text, is_last=not now.missing(cursor))
+                    numbers = now.numbers_in(cursor)
+                    pending = await pending_at(client, self._selection, numbers)
+                    if not pending.unfinished:
+                        break
+                    now.ends.update({source: numbers[source] + 1 for source in pending.unfinished})
+            removed: set[str] = set()
             try:
                 async for partition, records in self._new_deletions(client, header.partitions):
                     lines = [
@@ -399,16 +421,27 @@ class Export:
                     self._deletion_cursor[partition] = records[-1].version, records[-1].timestamp_us
                     self.deleted_from.update(record.stream for record in records)
                     write(b"".join(map(other_bytes, lines)))
+                    at = pending.positions.get(partition, 0)
+                    removed.update(
+                        each.stream for each in records if each.position > at and each.may_cancel
+                    )
             except AccessDenied:
                 note(_DELETIONS_DENIED)
+            removed.intersection_update(timer.stream for timer in pending.timers)
+            timers = await without_cancelled(client, pending.timers, removed)
         except asyncio.CancelledError:
             if is_open:
                 sink.end_section(self._section_end(cursor, continues=True))
             raise
         finally:
             self.progress.end()
-        if is_open:
-            sink.end_section(self._section_end(cursor, continues=False))
+        text, self.timers = b"".join(other_bytes(TimerLine.of(timer)) for timer in timers), len(timers)
+        if is_open or digest_of(text) != self._timers_digest:
+            end = self._section_end(cursor, continues=False)
+            sink.write(text)
+            sink.end_section(
+                msgspec.structs.replace(end, timers=len(timers), timers_digest=digest_of(text))
+            )
 
     def _section_end(self, cursor: str, *, continues: bool) -> SectionEnd:
         return SectionEnd.at(

@@ -18,6 +18,8 @@ An event with labels has `"labels":[...]`. An erased event has `"erased":true`, 
 A `DeletionLine` says what was removed from a stream so far. Each run of `export` writes these after its
 events. A gap in the versions of a stream therefore comes before the line that explains it.
 
+A `TimerLine` is a pending timer. Each run writes all of them last (`timers`).
+
 The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
 The cursor ends in `...` if the export was not finished there.
 """
@@ -36,7 +38,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cli.records import Place
-from allsource.client import EventBatch, InvalidRequest, NewEvent, StoredBatch
+from allsource.client import EventBatch, InvalidRequest, NewEvent, PendingTimer, StoredBatch
 from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.json_text import all_json
@@ -100,6 +102,35 @@ class DeletionLine(msgspec.Struct, forbid_unknown_fields=True):
         return cls(DeletedVersions(*msgspec.structs.astuple(state), stream=stream), rfc3339(timestamp_us))
 
 
+class TimerFields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """A pending timer. `event` has the keys of an event line that describe a new event."""
+
+    stream: str
+    name: str
+    due: str
+    event: Raw
+    labels: tuple[str, ...] = ()
+
+
+class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
+    """A timer. Like a deletion, it has no key `stream`."""
+
+    timer: TimerFields
+
+    @classmethod
+    def of(cls, timer: PendingTimer) -> TimerLine:
+        event_id, event_type, data, metadata, encoding = timer.event
+        event: dict[str, Any] = {"id": uuid_texts([event_id])[0], "type": event_type, "data": Raw(data)}
+        if encoding == BINARY or not _fit((data,)):
+            event.update(data=_base64(data), encoding="base64" if encoding == BINARY else "json+base64")
+        if metadata == b"null" or (metadata and not _fit((metadata,))):
+            event.update(metadata=_base64(metadata), metadata_encoding="base64")
+        elif metadata:
+            event["metadata"] = Raw(metadata)
+        due = rfc3339(timer.due_us)
+        return cls(TimerFields(timer.stream, timer.name, due, Raw(_encode(event)), timer.labels))
+
+
 DeletionCursor = dict[int, tuple[int, int]]
 """By partition: the version and the time of the newest deletion record that an export holds."""
 
@@ -113,6 +144,9 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     deletions: int = 0
     """The number of deletion lines since the start. Older releases can read an export without any."""
     deletion_cursor: DeletionCursor = {}
+    timers: int = 0
+    """The number of timer lines in this section."""
+    timers_digest: str = ""
 
     @classmethod
     def at(
@@ -255,7 +289,7 @@ def _base64(raw: bytes) -> Raw:
     return Raw(b'"%b"' % base64.b64encode(raw))
 
 
-def other_bytes(line: Header | SectionEnd | DeletionLine) -> bytes:
+def other_bytes(line: Header | SectionEnd | DeletionLine | TimerLine) -> bytes:
     """Encode anything but an event as a line, including the newline."""
     return _encode(line) + b"\n"
 

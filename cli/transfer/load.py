@@ -56,6 +56,7 @@ from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.sorting import SortedInput
 from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
+from allsource.cli.transfer.timers import InputTimers
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
 from allsource.client.client import limits_of
 from allsource.storage.model.deletions import INTACT, DeletionState
@@ -92,6 +93,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 @click.option(
     "--skip-deleted", is_flag=True, help="Accept that the cluster has deleted events of the file."
 )
+@click.option("--skip-timers", is_flag=True, help="Do not set the file's pending timers.")
 @click.option("--keep-times", is_flag=True, help="Keep the events' original times. Needs the role admin.")
 @click.option("--stream", metavar="FIELD", help="The field or column that names the stream.")
 @click.option("--type", "type_", metavar="FIELD", help="The field or column that has the event type.")
@@ -109,6 +111,7 @@ def load(
     partial: bool,
     undelete: bool,
     skip_deleted: bool,
+    skip_timers: bool,
     keep_times: bool,
     stream: str | None,
     type_: str | None,
@@ -129,6 +132,8 @@ def load(
     Exported events keep their versions if their stream was empty. The export's deletions are applied, which
     needs the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
     grown, run it again.
+
+    The export's pending timers are set last, and those that are overdue then fire.
 
     Events that the cluster has deleted stay deleted, and the import exits with status 1 unless you pass
     --skip-deleted. --undelete appends them to the ends of their streams, and prints their new versions. It
@@ -151,6 +156,7 @@ def load(
         partial=partial,
         undelete=undelete,
         skip_deleted=skip_deleted,
+        skip_timers=skip_timers,
         keep_times=keep_times,
         sort=sort,
         encoding=encoding,
@@ -194,6 +200,7 @@ class Import:
         partial: bool = False,
         undelete: bool = False,
         skip_deleted: bool = False,
+        skip_timers: bool = False,
         keep_times: bool = False,
         sort: bool = False,
         encoding: str | None = None,
@@ -205,6 +212,9 @@ class Import:
         self._partial = partial
         self._undelete = undelete
         self._skip_deleted = skip_deleted
+        self._skip_timers = skip_timers
+        self._timers: list[InputTimers] = []
+        self._skipped_timers = 0
         self._encoding = encoding
         self._columns = tuple(names.paths.values()) if names else ("stream", "type")
         self._reader = EventReader(_warn, names=names, keep_times=keep_times)
@@ -242,6 +252,14 @@ class Import:
             words.append(f"{self._reader.repeated:,} were repeated in the input")
         if streams := len({stream for storing in storings for stream in storing.removed_from}):
             words.append(f"deletions applied to {pluralize(streams, 'stream')}")
+        for count, what in (
+            (sum(timers.set_count for timers in self._timers), "set"),
+            (sum(timers.known for timers in self._timers), "set earlier"),
+            (sum(timers.skipped for timers in self._timers), "skipped in streams that are deleted forever"),
+            (self._skipped_timers, "skipped"),
+        ):
+            if count:
+                words.append(f"{pluralize(count, 'timer')} {what}")
         return ", ".join(words)
 
     def report_versions(self) -> None:
@@ -294,8 +312,19 @@ class Import:
             await self._receive(client, splitter.feed(b"", last=True))
             for records in self._sorted.batches() if self._sorted else ():
                 await self._take(client, records)
-        if not self._partial:
-            self._check_end(is_blank=splitter.is_blank)
+            if not self._partial:
+                self._check_end(is_blank=splitter.is_blank)
+            if timers := self._sorted or self._part:
+                await self._set_timers(client, timers.timers, self._completeness.events)
+
+    async def _set_timers(self, client: Client, timers: InputTimers, events: int) -> None:
+        """Set the timers of an export that has ended after this many events."""
+        count = timers.end(events)
+        if self._skip_timers:
+            self._skipped_timers += count
+        else:
+            self._timers.append(timers)
+            await timers.store(client)
 
     def _check_end(self, *, is_blank: bool) -> None:
         if is_blank:
@@ -346,7 +375,10 @@ class Import:
                 fields = fields_of(record)
                 if self._part is None or "allsource_export" in fields:
                     await self._store()
+                    ended, events = self._part, self._completeness.events
                     self._part = await self._begin(client, record)
+                    if ended is not None:
+                        await self._set_timers(client, ended.timers, events)
                 if "allsource_export" not in fields:
                     self._read(record, fields, self._part)
                 elif self._part.header is None:
@@ -374,7 +406,8 @@ class Import:
             skip_deleted=self._skip_deleted,
         )
         self._storings.append(storing)
-        part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole)
+        timers = InputTimers(in_export=header is not None, partial=self._partial)
+        part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = _ImportMark(client, header.export, partitions)
@@ -392,7 +425,12 @@ class Import:
             if "cursor" in fields and (end := section_end_in(record.text)):
                 if not self._partial:
                     self._completeness.section_end(end)
+                part.timers.section_end(end)
                 part.ended, part.held_from = _Section.ending(part.size, record.text), None
+                return
+            if self._reader.is_timer(fields, in_export=part.header is not None):
+                part.timers.add(record, self._completeness.events)
+                self._completeness.timer()
                 return
             if self._reader.is_deletion(fields, in_export=part.header is not None):
                 part.items.append(part.streams.remove(self._reader.read_deletion(record, fields)))
@@ -418,12 +456,13 @@ class Import:
             part.streams.add(*key)
             part.passed += 1
             self._completeness.event()
-        elif key or record.text.startswith(b'{"deletion":'):
+        elif key or record.text.startswith((b'{"deletion":', b'{"timer":')):
             self._read(record, fields_of(record), part)
         else:
             part.size += len(record.text) + 1
             if end is not None and self._completeness.agrees_with(end):
                 part.held_from = None
+                part.timers.section_end(end)
         if part.size < imported.size:
             return
         is_same = _Section.ending(part.size, record.text) == imported
@@ -494,6 +533,7 @@ class _Part:
     storing: Storing
     streams: InputStreams
     whole: bool
+    timers: InputTimers
     mark: _ImportMark | None = None
     imported: _Section | None = None
     """The last section that was imported earlier; None once the reader has passed it."""

@@ -18,6 +18,9 @@ class DeletionRecord(NamedTuple):
     timestamp_us: int
     stream: str
     state: DeletionState
+    position: int = 0
+    may_cancel: bool = False
+    """Whether it, or a record that it supersedes, may have cancelled timers."""
 
 
 class DeletionRecords(NamedTuple):
@@ -47,7 +50,12 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
         for event in page.events:
             command, state = record_of(event.data, event.metadata)
             is_superseded = command.stream in streams and command.operation != "erase"
+            may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
             if event.version >= first and not is_superseded:
                 streams.add(command.stream)
-                records.append(DeletionRecord(event.version, event.timestamp_us, command.stream, state))
+                records.append(
+                    DeletionRecord(
+                        event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
+                    )
+                )
     return DeletionRecords(records[::-1], newest)

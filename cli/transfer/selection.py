@@ -57,9 +57,13 @@ class EndPositions:
         async with subscribed(client, selection, start="end") as events:
             return cls(selection.sources(partitions), events.cursor)
 
+    def numbers_in(self, cursor: str) -> Cursor:
+        """For each source, the number that follows a cursor."""
+        return read_cursor(cursor, self._sources)
+
     def missing(self, cursor: str) -> int:
         """The distance from the cursor to this end; 0 if the cursor has reached it."""
-        at = read_cursor(cursor, self._sources)
+        at = self.numbers_in(cursor)
         return sum(max(end - at[source], 0) for source, end in self.ends.items())
 
     async def check_history(self, client: Client, selection: Selection, saved: str) -> None:

@@ -15,6 +15,7 @@ from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import Completeness
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.lines import SectionEnd, other_bytes, section_end_in
+from allsource.cli.transfer.timers import InputTimers
 from allsource.storage.model.errors import InvalidRequest
 
 BATCH_BYTES = 4 << 20
@@ -29,6 +30,8 @@ class SortedInput:
         self._reader = reader
         self._partial = partial
         self._completeness = Completeness()
+        self.timers = InputTimers(in_export=False, partial=partial)
+        """They are not sorted, and are set after all events."""
         self._header: Record | None = None
         self._last: Place | None = None
         self._database = sqlite3.connect("")  # deleted when it is closed, or the process ends
@@ -48,17 +51,22 @@ class SortedInput:
                     self._database.execute("INSERT INTO records VALUES (?, ?, ?, ?)", row)
 
     def _key_of(self, record: Record, fields: Fields) -> int | None:
-        """The sort key; None for an export's header and section ends."""
+        """The sort key; None for an export's header, section ends and timers."""
         in_export = self._header is not None
         if "allsource_export" in fields:
             if self._last is not None:
                 raise InvalidRequest("--sort reads only one export, and nothing before it")
-            self._header = record
+            self._header, self.timers = record, InputTimers(in_export=True, partial=self._partial)
             self._completeness.header()
             return None
         if "cursor" in fields and (end := section_end_in(record.text)):
             if not self._partial:
                 self._completeness.section_end(end)
+            self.timers.section_end(end)
+            return None
+        if self._reader.is_timer(fields, in_export=in_export):
+            self.timers.add(record, self._completeness.events)
+            self._completeness.timer()
             return None
         if self._reader.is_deletion(fields, in_export=in_export):
             self._completeness.deletion()

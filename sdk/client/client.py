@@ -1012,3 +1012,8 @@ async def limits_of(client: Client) -> WireLimits:
 
 
 compat.install(__name__)
+
+
+def timer_pages(client: Client, first: ReadTimers) -> AsyncGenerator[TimersPage, None]:
+    """The pages of a partition's pending timers, for `export`."""
+    return paging.timer_pages(client._send, first)

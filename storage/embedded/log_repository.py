@@ -105,7 +105,7 @@ from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
-from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, timer_page, timers_at
+from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, TimersAsOf, timer_page, timers_at
 
 _TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 _PAGE = 1000
@@ -299,7 +299,9 @@ class LogRepository(EventStreamRepository):
         for partition in range(storage.partition_count):
             after = None
             while after != "":
-                streams, after = timer_page(self._still(storage), partition, NUMBER_MAX, after or "")
+                streams, after = timer_page(
+                    self._still(storage), partition, TimersAsOf(NUMBER_MAX), after or ""
+                )
                 await self._durable_end(partition)
                 for timers in streams:
                     for timer in timer_records.listed(timers.stream, timers.pending):

@@ -92,7 +92,9 @@ class LaterDeletions:
             if part.stream == self._records and part.chunks:
                 command, state = record_in(entry.chunks(located)[0])
                 self.states[command.stream] = state
-                self.only_truncates &= command.operation == "truncate"
+                self.only_truncates &= (
+                    command.operation == "truncate" and command.before > 1
+                )  # not of timers
             elif is_same_backup:
                 self._next_versions.setdefault(part.stream, part.first_version)
                 self._next_numbers.setdefault(tag_of(part.stream), part.first_tag_number)

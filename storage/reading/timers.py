@@ -11,6 +11,7 @@ from typing import NamedTuple
 from allsource.storage.interface import INDEX_MAX, Storage
 from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.errors import Corrupt, Overloaded
+from allsource.storage.model.log import MarkAt
 from allsource.storage.model.scavenge import progress_of
 from allsource.storage.model.timed_append import DueStream
 from allsource.storage.model.timer_records import (
@@ -57,21 +58,33 @@ def _record(entry: Entry, ordinal: int, name: str) -> bytes:
     )
 
 
-def bound_of_position(log: Storage, partition: int, position: int, bound: int) -> int:
-    """The last log index, up to `bound`, at which the partition ended with this position, or else the
-    index of the entry that holds the position. Raises `Overloaded` if scavenging may have removed timer
-    records of that time."""
-    following = log.index_of_position(partition, position + 1)
-    if following is not None:
+class TimersAsOf(NamedTuple):
+    """A point in a log: after the first `appends` of the entry at `bound`."""
+
+    bound: int
+    appends: int = NEVER
+
+
+def as_of_position(log: Storage, partition: int, position: int, bound: int) -> tuple[TimersAsOf, int]:
+    """The last point up to `bound` before the event after this position, and its position. That is a later
+    one if the position lies inside an append that changes timers. Raises `Overloaded` if scavenging may
+    have removed timer records of that time."""
+    point, following = TimersAsOf(bound), log.index_of_position(partition, position + 1)
+    if following is not None and following <= bound and log.has_labels:
         (entry,) = log.entries_at(partition, [following])
-        bound = min(bound, entry.index if entry.first_position <= position else entry.first_index - 1)
-    if progress_of(log, partition).timers > bound:
+        point, end = TimersAsOf(entry.index, 0), entry.first_position - 1
+        for append in entry.appends:
+            begin, end = end, end + sum(part.count for part in append.parts)
+            if end > position and not (begin < position and append.timers):
+                break
+            point, position = point._replace(appends=point.appends + 1), max(position, end)
+    if progress_of(log, partition).timers > point.bound - (point.appends != NEVER):
         raise Overloaded(
             f"partition {partition} was scavenged after position {position}, so its timers of that time are"
             " unknown; try again",
             partition=partition,
         )
-    return bound
+    return point, position
 
 
 def pending_count(log: Storage, partition: int, bound: int) -> int:
@@ -81,24 +94,30 @@ def pending_count(log: Storage, partition: int, bound: int) -> int:
 
 
 def timer_page(
-    log: Storage, partition: int, bound: int, after: str = "", *, by_time: bool = False
+    log: Storage,
+    partition: int,
+    point: TimersAsOf,
+    after: str = "",
+    *,
+    stream: str = "",
+    by_time: bool = False,
 ) -> tuple[list[StreamTimers], str]:
-    """Some streams that have pending timers as of log index `bound`, and the `after` of the next page,
-    which is empty at the end. Raises `Corrupt`.
+    """Some streams, or the one `stream`, that have pending timers at this point, and the `after` of the
+    next page, which is empty at the end. Raises `Corrupt`.
 
     A stream keeps its place in the order of the pages, unless that is `by_time`, the order of the queue.
     """
     if not log.has_labels:
         return [], ""
     prefix = QUEUE_MARKS if by_time else STREAM_MARKS
-    start = _queue_start(log, partition, bound) if by_time else prefix
-    names = log.mark_names(partition, prefix, max(start, prefix + after), _PAGE_MARKS)
-    streams, size, entries = [], 0, _LastEntry(log, partition)
+    start = max(_queue_start(log, partition, point.bound) if by_time else prefix, prefix + after)
+    names = [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
+    streams, size, records = [], 0, _Records(log, partition, point)
     for name in names:
-        if (found := entries.pending(name, bound)) is not None:
+        if (found := records.pending(name)) is not None:
             streams.append(timers_in(found[0]))
             size += len(found[0])
-            if size >= _PAGE_BYTES:
+            if size >= _PAGE_BYTES and not stream:
                 return streams, name.removeprefix(prefix)
     return streams, names[-1].removeprefix(prefix) if len(names) == _PAGE_MARKS else ""
 
@@ -108,23 +127,38 @@ def _queue_start(log: Storage, partition: int, bound: int) -> str:
     return queue_at(0 if mark is None else mark.position)
 
 
-class _LastEntry:
-    """Looks up records. Streams that are due together were often set together, in one entry."""
+class _Records:
+    """Looks up records as of one point. Streams that are due together were often set in one entry."""
 
-    def __init__(self, log: Storage, partition: int) -> None:
-        self._log, self._partition = log, partition
-        self._entry: Entry | None = None
+    def __init__(self, log: Storage, partition: int, point: TimersAsOf) -> None:
+        self._log, self._partition, self._point = log, partition, point
+        self._last: Entry | None = None
 
-    def pending(self, name: str, bound: int) -> tuple[bytes, int] | None:
+    def pending(self, name: str) -> tuple[bytes, int] | None:
         """The record of a stream's or the queue's mark, and its timestamp. None if the mark is stale, or no
         timer is pending."""
         own = stream_mark_of(name)
-        mark = self._log.mark(self._partition, own, index_max=bound)
+        mark = self._mark(own)
         if mark is None or not mark.position or (name != own and mark.position != queued_at(name)):
             return None
-        if self._entry is None or self._entry.index != mark.index:
-            (self._entry,) = self._log.entries_at(self._partition, [mark.index])
-        return _record(self._entry, mark.ordinal, own), self._entry.timestamp_us
+        entry = self._entry(mark.index)
+        return _record(entry, mark.ordinal, own), entry.timestamp_us
+
+    def _mark(self, name: str) -> MarkAt | None:
+        bound, appends = self._point
+        mark = self._log.mark(self._partition, name, index_max=bound)
+        if mark is None or mark.index < bound or mark.ordinal < appends:
+            return mark
+        for ordinal in reversed(range(appends)):
+            for moved in self._entry(bound).appends[ordinal].marks:
+                if moved.name == name:
+                    return MarkAt(moved.position, moved.generation, bound, ordinal)
+        return self._log.mark(self._partition, name, index_max=bound - 1)
+
+    def _entry(self, index: int) -> Entry:
+        if self._last is None or self._last.index != index:
+            (self._last,) = self._log.entries_at(self._partition, [index])
+        return self._last
 
 
 class QueuePage(NamedTuple):
@@ -163,11 +197,11 @@ class TimerQueue:
         is_at_start = after <= self._after
         names = log.mark_names(partition, QUEUE_MARKS, max(after, self._after), _MARKS_AT_ONCE)
         due: list[DueStream] = []
-        entries = _LastEntry(log, partition)
+        records = _Records(log, partition, TimersAsOf(bound))
         for name in names:
             if (time_us := queued_at(name)) > now_us:
                 return QueuePage(due, "", time_us)
-            if (found := entries.pending(name, bound)) is not None:
+            if (found := records.pending(name)) is not None:
                 due.append(DueStream(timers_in(found[0]), found[1]))
             elif is_at_start and not due:
                 self._after = name

@@ -30,7 +30,7 @@ from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
-from allsource.storage.reading.timers import bound_of_position, timer_page, timers_at
+from allsource.storage.reading.timers import TimersAsOf, as_of_position, timer_page
 
 Found = (
     StreamPage
@@ -100,15 +100,16 @@ class Pages(LogReader):
         )
 
     def _timers(self, request: ReadTimers, bound: int) -> TimersPage:
-        log, partition, next_after = self._log, request.partition, ""
+        partition, point = request.partition, TimersAsOf(bound)
+        last = self.last_position(partition, bound)
         if request.at_position is not None:
-            bound = bound_of_position(log, partition, request.at_position, bound)
-        if request.stream:
-            streams = [timers_at(log, partition, request.stream, bound)[0]]
-        else:
-            streams, next_after = timer_page(log, partition, bound, request.after, by_time=request.by_time)
-        rows = tuple([(timers.stream, timers.pending) for timers in streams if timers.pending])
-        return TimersPage(partition, self.last_position(partition, bound), rows, next_after)
+            point, last = as_of_position(self._log, partition, min(request.at_position, last), bound)
+        streams, next_after = timer_page(
+            self._log, partition, point, request.after, stream=request.stream, by_time=request.by_time
+        )
+        return TimersPage(
+            partition, last, tuple([(each.stream, each.pending) for each in streams]), next_after
+        )
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
         infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)
