@@ -126,7 +126,7 @@ def erase_by_label(
             return await client.erase_by_label(labels, dry_run=dry_run)
 
     result = run_loop(erase(dry_run=True))
-    is_needed = bool(result.streams) and not dry_run
+    is_needed = bool(result.streams or result.timers) and not dry_run
     if (is_needed and not yes) or not as_json:
         for line in _preview(result, len(result.streams) if dry_run else PREVIEW_STREAMS):
             (note if as_json else say)(printable(line))
@@ -145,17 +145,21 @@ def erase_by_label(
             raise
     if as_json:
         streams = [{"stream": stream, "events": count} for stream, count in result.streams.items()]
-        counts = {"events": result.events, "streams": streams}
+        counts = {
+            "events": result.events,
+            "streams": streams,
+            **({"timers": result.timers} if result.timers else {}),
+        }
         echo_json({"operation": "erase", "dry_run": dry_run, **counts, "restricted": result.is_restricted})
     elif is_needed:
         say(f"erased {_total(result)}")
-    elif result.streams:
+    elif result.streams or result.timers:
         say(NOTHING_CHANGED)
     return 0
 
 
 def _preview(planned: LabelErasure, streams_max: int) -> list[str]:
-    if not planned.streams:
+    if not planned.streams and not planned.timers:
         return ["nothing to remove"]
     lines = [f"  {stream}: {pluralize(count, 'event')}" for stream, count in planned.streams.items()]
     if len(lines) > streams_max:
@@ -166,4 +170,5 @@ def _preview(planned: LabelErasure, streams_max: int) -> list[str]:
 
 
 def _total(erasure: LabelErasure) -> str:
-    return f"{pluralize(erasure.events, 'event')} of {pluralize(len(erasure.streams), 'stream')}"
+    timers = f" and {pluralize(erasure.timers, 'pending timer')}" if erasure.timers else ""
+    return f"{pluralize(erasure.events, 'event')} of {pluralize(len(erasure.streams), 'stream')}{timers}"

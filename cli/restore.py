@@ -177,7 +177,7 @@ def restore(
     events, point = sum(part.events for part in done), restoring.point
     omitted, resumed = sum(part.omitted for part in done), sum(part.resumed for part in done)
     rewound = sorted({group for part in done for group in part.rewound})
-    suspended = restoring.retention.policies
+    suspended, timers = restoring.retention.policies, sum(part.timers for part in done)
     obstacles = list(_missing_prerequisites(settings, file, [place.node_id for place in places]))
     if as_json:
         echo_json(
@@ -190,6 +190,7 @@ def restore(
                 "resumed_events": resumed,
                 "rewound_groups": rewound,
                 "suspended_policies": [policy.as_json() for policy in suspended],
+                "pending_timers": timers,
                 "missing": [gap._asdict() for gap in missing],
                 "ignored_replicas": {str(path): numbers for path, numbers in ignored.items()},
                 "before_start": obstacles,
@@ -229,6 +230,11 @@ def restore(
                 say(f"  {policy.describe()}")
             say(
                 f"after the start, review them and run `{to_type('retention', 'resume', '--config', file)}`"
+            )
+        if timers:
+            say(
+                f"{pluralize(timers, 'timer is', 'timers are')} pending; the overdue ones fire as soon"
+                " as the new cluster starts"
             )
         if obstacles:
             note("\n  ".join(["warning: fix these files before you start the new cluster:", *obstacles]))

@@ -147,7 +147,8 @@ class BackupRestore(Restore):
         if scavenged:
             self.warnings.append(
                 "that time lies in scavenged history, which lacks old positions of marks and consumer"
-                " groups. They may return to an earlier position"
+                " groups. They may return to an earlier position. Timers of that time are missing if they"
+                " were superseded and scavenged before the backup copied them"
             )
         if undelete:
             if deleting:

@@ -22,6 +22,8 @@ from typing import NamedTuple
 DIFFERENCE_MAX_US = 5_000_000
 """How far the local clock may be from the median and still be used. NTP keeps clocks within milliseconds,
 and switching clocks within this tolerance would only make timestamps less accurate."""
+DELAY_MAX_US = 500_000
+"""How late a heartbeat is assumed to arrive at most. A peer is suspected at about that delay."""
 FRESH_US = 30_000_000
 """How long a peer's report counts: long enough for a clock to be corrected, too short for drift to
 matter."""
@@ -80,9 +82,14 @@ class ClusterClock:
         }
 
     def lag(self, wall_us: int, now: int) -> int:
-        """How far `time` is behind the median, or 0. A timer's delay must not count from before that."""
+        """How far `time` may be behind the true time. A timer's delay must not count from before that.
+
+        Where the median is more credible than this node's clock, it allows for the median's network delay.
+        """
         difference = self.difference(wall_us, now)
-        return -difference if -DIFFERENCE_MAX_US <= difference < 0 else 0
+        if abs(difference) > DIFFERENCE_MAX_US:
+            return DELAY_MAX_US
+        return 0 if difference >= 0 else -difference + min(-difference, DELAY_MAX_US)
 
     def time(self, wall_us: int, now: int) -> int:
         """The timestamp for new events: this node's time, or the median if the two are too far apart."""

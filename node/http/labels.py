@@ -7,7 +7,7 @@ audit log apply to them in the same way.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Annotated, NotRequired, TypedDict
 
@@ -15,7 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from allsource.cluster.protocol.requests import AppendResult, until_of
+from allsource.cluster.protocol.requests import AppendResult, ReadTimers, TimersPage, until_of
 from allsource.node.http import responses, schemas, shapes
 from allsource.node.http.bodies import read_object
 from allsource.node.http.connection_context import connection_context_of
@@ -42,7 +42,6 @@ from allsource.storage.model import deletions, queries
 from allsource.storage.model.append import deletion_request
 from allsource.storage.model.errors import OutcomeUnknown, UpgradeRequired
 from allsource.storage.model.events import Event, new_event_id
-from allsource.storage.model.expected import Expectation
 from allsource.storage.model.finding import (
     CURSOR,
     FindCursor,
@@ -52,6 +51,7 @@ from allsource.storage.model.finding import (
     MergedFind,
     Search,
 )
+from allsource.storage.model.timers import PendingTimer
 from allsource.storage.subscriptions import searches
 
 ROUNDS_MAX = 32
@@ -91,6 +91,7 @@ class ErasedByLabel(TypedDict):
     dry_run: bool
     events: Annotated[int, Meta(ge=0, description="The number of events.")]
     streams: Annotated[dict[str, int], Meta(description="The number of events for each stream.")]
+    timers: NotRequired[Annotated[int, Meta(ge=1, description="The number of cancelled timers.")]]
     restricted: NotRequired[_Restricted]
 
 
@@ -184,8 +185,15 @@ class LabelRoutes(ServiceRoutes):
         body = await read_object(request, EraseByLabel, BODY_BYTES_MAX)
         left_ms = self._timer(request)
 
-        async def erase(stream: str, versions: Sequence[int], expected: Expectation) -> None:
-            command = deletions.erasure(stream, versions, expected)
+        async def timers() -> AsyncIterator[PendingTimer]:
+            reads = [ReadTimers(partition) for partition in range(self.partitions)]
+            while reads:
+                page = await self.call(request, read := reads.pop(), TimersPage, left_ms())
+                reads += [read._replace(after=page.next_after)] if page.next_after else []
+                for timer in page.timers():
+                    yield timer
+
+        async def remove(command: deletions.Deletion) -> None:
             asked = deletion_request(command, new_event_id(), self.partitions)
             await self.call(request, asked, AppendResult, left_ms())
 
@@ -193,13 +201,15 @@ class LabelRoutes(ServiceRoutes):
             return await self._fetch(request, left_ms, read, is_kept=False)
 
         erased = await searches.erase_by_label(
-            queries.find_read(body.labels), self.partitions, fetch, erase, dry_run=body.dry_run
+            queries.find_read(body.labels), self.partitions, fetch, timers(), remove, dry_run=body.dry_run
         )
         result: ErasedByLabel = {
             "dry_run": body.dry_run,
             "events": erased.events,
             "streams": erased.streams,
         }
+        if erased.timers:
+            result["timers"] = erased.timers
         if erased.is_restricted:
             result["restricted"] = True
         return responses.respond(request, result)

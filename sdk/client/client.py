@@ -383,7 +383,8 @@ class Client:
         return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
 
     async def erase_by_label(self, labels: Iterable[str], *, dry_run: bool = False) -> LabelErasure:
-        """Erase all events that `find` returns for these labels, or only count them with `dry_run`.
+        """Erase all events that `find` returns for these labels, and cancel the pending timers that have
+        them. `dry_run` only counts both.
 
         Raises `AccessDenied` before the first change if the user may not erase one of them. The streams are
         then changed one at a time. If that stops, it raises `OutcomeUnknown`, and it is safe to repeat it.
@@ -392,7 +393,8 @@ class Client:
             queries.find_read(labels),
             self._partition_count(),
             partial(paging.search_page, self._send),
-            lambda stream, versions, expected: self.erase(stream, versions, expected_version=expected),
+            self.scan_timers(),
+            partial(self._remove, timeout_s=None),
             dry_run=flag("dry_run", dry_run),
         )
 

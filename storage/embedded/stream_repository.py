@@ -548,7 +548,8 @@ class EventStreamRepository(ABC):
             queries.find_read(labels),
             self.partition_count,
             self._search,
-            lambda stream, versions, expected: self.erase(stream, versions, expected_version=expected),
+            self.scan_timers(),
+            self._remove,
             dry_run=flag("dry_run", dry_run),
         )
 

@@ -18,6 +18,7 @@ from allsource.storage.model.entry import Append, Entry, Mark, NewAppend
 from allsource.storage.model.forced import committed_append
 from allsource.storage.model.groups import deleted_mark, mark_of_group, owner_of_mark, sets_position
 from allsource.storage.model.log import PartitionState, PartitionWrite
+from allsource.storage.model.timer_records import COUNT_MARK, timers_in
 
 MARGIN_US = 2_000_000
 """Allowed for each of: the difference between the nodes' clocks, the lag of a follower, and the time
@@ -170,6 +171,35 @@ class GroupRewind:
             for group, (position, newest) in sorted(self._groups.items())
             if position < newest.position
         }
+
+
+class RestoredTimers:
+    """Reads one partition's log, and counts its pending timers. Scavenging may have removed the mark that
+    counted them at the restore point, because a later one superseded it."""
+
+    def __init__(self) -> None:
+        self._pending: dict[str, int] = {}
+        """By the mark of each stream that has any."""
+        self._counted = Mark(COUNT_MARK, 0, 0)
+
+    @property
+    def pending(self) -> int:
+        """How many timers are pending."""
+        return sum(self._pending.values())
+
+    def read(self, entries: Sequence[Entry]) -> None:
+        """Take the next entries. Raises `Corrupt`."""
+        for append in (append for entry in entries if entry.needs_deletions for append in entry.appends):
+            for name, content in append.timers:
+                self._pending.pop(name, None)
+                if count := len(timers_in(content).pending):
+                    self._pending[name] = count
+            self._counted = next((mark for mark in append.marks if mark.name == COUNT_MARK), self._counted)
+
+    def marks(self) -> tuple[Mark, ...]:
+        """The mark to append, if the log has another count."""
+        _, count, generation = self._counted
+        return () if count == self.pending else (Mark(COUNT_MARK, self.pending, generation + 1),)
 
 
 def moving_marks(state: PartitionState, marks: tuple[Mark, ...]) -> PartitionWrite:

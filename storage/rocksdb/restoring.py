@@ -50,6 +50,7 @@ from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_point import (
     GroupRewind,
     LogSummary,
+    RestoredTimers,
     RestorePoint,
     RestoreSource,
     choose_restore_point,
@@ -84,6 +85,8 @@ class Restored(NamedTuple):
     """The consumer groups whose position was moved back."""
     resumed: int = 0
     """How many of the events an interrupted attempt had already written."""
+    timers: int = 0
+    """How many timers are pending."""
 
 
 class _Copy(NamedTuple):
@@ -194,9 +197,10 @@ class Restore(ABC):
         has_policies = partition == partition_of(POLICY_STREAM, self.source.partitions)
         rewind, end = GroupRewind(self.point.horizon_us), self.point.ends[partition]
         held = {target: target.load(partition).last_index for target in targets}
-        events = resumed = 0
+        events, resumed, timers = 0, 0, RestoredTimers()
         for entries in self._log(partition, held) if targets or has_policies else ():
             rewind.read(entries)
+            timers.read(entries)
             for entry in entries if has_policies else ():
                 for event in entry.events(POLICY_STREAM):
                     self.retention = StoredPolicies.of(event)
@@ -218,15 +222,15 @@ class Restore(ABC):
         steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
         for at in range(0, len(appends), _APPENDS_AT_ONCE):
             steps.append(partial(_appending, appends[at : at + _APPENDS_AT_ONCE]))
-        if marks:
-            steps.append(partial(moving_marks, marks=tuple(marks.values())))
+        if moved := (*marks.values(), *timers.marks()):
+            steps.append(partial(moving_marks, marks=moved))
         for target, last in held.items():
             for step in steps[max(0, last - end) :]:
                 target.write([step(target.load(partition))])
             assert target.load(partition).last_index == end + len(steps)
             target.sync()
         omitted = max(0, self._stored_events(partition) - events)
-        return Restored(partition, events, nodes, omitted, list(marks), resumed)
+        return Restored(partition, events, nodes, omitted, list(marks), resumed, timers.pending)
 
     def _log(self, partition: int, held: Mapping[RocksStorage, int]) -> Iterator[list[Entry]]:
         """The log up to the restore point. `held` has the last index of each target. What one of them

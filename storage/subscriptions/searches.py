@@ -6,12 +6,14 @@ ends the search, so a result never lacks the events of an unavailable partition.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
+from allsource.storage.model.deletions import Deletion, erasure, timer_erasure
 from allsource.storage.model.errors import (
     AllsourceError,
     OutcomeUnknown,
@@ -19,17 +21,18 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
-from allsource.storage.model.expected import NEVER_MET, Expectation
+from allsource.storage.model.expected import NEVER_MET
 from allsource.storage.model.finding import FindEvents, Found, MergedFind, Search, TagEventList, seen_up_to
 from allsource.storage.model.pages import ReadTag
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.timers import PendingTimer
 
 PAGE_EVENTS = 1000
 
 Fetch: TypeAlias = Callable[[Search], Awaitable[Found]]
 """Reads one page."""
-Erase: TypeAlias = Callable[[str, Sequence[int], Expectation], Awaitable[object]]
-"""Erases versions of a stream, if it has the expected version."""
+Remove: TypeAlias = Callable[[Deletion], Awaitable[object]]
+"""Commits a deletion."""
 
 
 async def next_events(merge: MergedFind, fetch: Fetch) -> list[Event]:
@@ -74,11 +77,13 @@ class LabelErasure:
     """What `erase_by_label` has erased, or would erase in a dry run.
 
     `streams` has the number of events for each stream. `is_restricted` means that the user may not read
-    all streams. The other streams were not searched, and may still have such events.
+    all streams. The other streams were not searched, and may still have such events. `timers` is the
+    number of pending timers with the labels, which are cancelled.
     """
 
     streams: dict[str, int]
     is_restricted: bool = False
+    timers: int = 0
 
     @property
     def events(self) -> int:
@@ -87,45 +92,68 @@ class LabelErasure:
 
 
 async def erase_by_label(
-    first: FindEvents, partition_count: int, fetch: Fetch, erase: Erase, *, dry_run: bool
+    first: FindEvents,
+    partition_count: int,
+    fetch: Fetch,
+    timers: AsyncIterable[PendingTimer],
+    remove: Remove,
+    *,
+    dry_run: bool,
 ) -> LabelErasure:
-    """Erase the events that `first` finds, one stream at a time.
+    """Erase the events that `first` finds, one stream at a time, and cancel those of the pending `timers`
+    that have its labels.
 
     Nothing is erased until the search is complete and the user is known to have the grant for each stream.
     An erased event has no labels, so a repeated call finds exactly what an interrupted one has left.
     """
+    labels = set(first.labels)
+    pending = Counter([timer.stream async for timer in timers if labels.issubset(timer.labels)])
+    versions, is_restricted = await _versions_found(first, partition_count, fetch)
+    planned = {stream: len(versions[stream]) for stream in sorted(versions)}
+
+    async def check_grant(stream: str) -> None:
+        with suppress(WrongExpectedVersion):  # it comes after the grant's check
+            await remove(erasure(stream, [1], NEVER_MET))
+
+    await for_each({*planned, *pending}, check_grant)
+    if dry_run:
+        return LabelErasure(planned, is_restricted, pending.total())
+    erased: dict[str, int] = {}
+    refusals: list[TooLarge] = []
+
+    async def cancel_timers(stream: str) -> None:
+        await remove(timer_erasure(stream, first.labels))
+
+    async def erase_stream(stream: str) -> None:
+        try:
+            await remove(erasure(stream, versions[stream]))
+        except TooLarge as error:  # a repeated call would stop here again, and never reach the others
+            refusals.append(TooLarge(f"stream {stream!r}: {error.message}", **error.details))
+        else:
+            erased[stream] = len(versions[stream])
+
+    try:
+        if pending:
+            await for_each(pending, cancel_timers)
+            versions, _ = await _versions_found(first, partition_count, fetch)  # some may have fired
+        await for_each(sorted(versions), erase_stream)
+        if refusals:
+            raise refusals[0]
+    except AllsourceError as error:
+        raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
+    return LabelErasure(dict(sorted(erased.items())), is_restricted, pending.total())
+
+
+async def _versions_found(
+    first: FindEvents, partition_count: int, fetch: Fetch
+) -> tuple[dict[str, list[int]], bool]:
+    """The versions of the found events by stream, and whether the search was restricted."""
     merge = MergedFind(first, partition_count, PAGE_EVENTS)
     versions: dict[str, list[int]] = {}
     while merge.questions():
         for event in await next_events(merge, fetch):
             versions.setdefault(event.stream, []).append(event.version)
-    planned = {stream: len(versions[stream]) for stream in sorted(versions)}
-
-    async def check_grant(stream: str) -> None:
-        with suppress(WrongExpectedVersion):  # it comes after the grant's check
-            await erase(stream, versions[stream][:1], NEVER_MET)
-
-    await for_each(planned, check_grant)
-    if dry_run:
-        return LabelErasure(planned, merge.is_restricted)
-    erased: dict[str, int] = {}
-    refusals: list[TooLarge] = []
-
-    async def erase_stream(stream: str) -> None:
-        try:
-            await erase(stream, versions[stream], "any")
-        except TooLarge as error:  # a repeated call would stop here again, and never reach the others
-            refusals.append(TooLarge(f"stream {stream!r}: {error.message}", **error.details))
-        else:
-            erased[stream] = planned[stream]
-
-    try:
-        await for_each(planned, erase_stream)
-        if refusals:
-            raise refusals[0]
-    except AllsourceError as error:
-        raise _incomplete(sum(erased.values()), sum(planned.values()), error) from error
-    return LabelErasure(dict(sorted(erased.items())), merge.is_restricted)
+    return versions, merge.is_restricted
 
 
 def _incomplete(erased: int, planned: int, error: AllsourceError) -> OutcomeUnknown:

@@ -4,103 +4,21 @@ from __future__ import annotations
 
 import json
 import random
-from contextlib import ExitStack
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from allsource import AccessDenied, BlockingClient, NewEvent, NotFound, RetentionPolicy, StreamDeleted
-from allsource.cli.app import run
-from allsource.storage.model.answers import removals_of
+from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
 from allsource.storage.model.partition import deletions_stream
-from allsource.testing.node import MemoryNode
-from tests.node.users import grant, listed, token_of, write_users
+from tests.node.users import grant, token_of
+from tests.support.transfers import starting
 
 pytestmark = pytest.mark.long
 
 
-class Node(MemoryNode):
-    """A node with a deduplication window of the test's choice."""
-
-    window_ms = 86_400_000
-
-    def _settings(self):
-        settings = super()._settings()
-        return replace(
-            settings, scavenge=replace(settings.scavenge, deduplication_window_ms=self.window_ms)
-        )
-
-
-class Cluster:
-    """A node, a client, and the commands with one file."""
-
-    def __init__(self, node, client, directory, capsys):
-        self.node, self.db, self.file, self._capsys = node, client, directory / "events", capsys
-        self.user = ""
-
-    def run(self, *arguments):
-        key = self.file.with_name("key")
-        key.write_text(token_of(self.user).text if self.user else self.node.secret)
-        options = ["--node", self.node.address, "--secret-file", str(key), "--timeout", "60"]
-        status = run([*map(str, arguments), *options])
-        printed = self._capsys.readouterr()
-        return status, (printed.out + printed.err).strip()
-
-    def export(self, *options):
-        status, printed = self.run("export", self.file, *options)
-        assert status == 0, printed
-        return printed
-
-    def load(self, *options, status=0):
-        actual, printed = self.run("import", self.file, *options)
-        assert actual == status, printed
-        return printed
-
-    def add(self, stream, *numbers):
-        self.db.append(stream, [NewEvent.json("T", number) for number in numbers])
-
-    def data(self, stream):
-        return {event.version: event.json() for event in self.db.stream(stream)}
-
-    def state(self, stream):
-        """Everything that a reader can learn of a stream, except times and positions."""
-        try:
-            info = self.db.stream_info(stream)
-        except StreamDeleted:
-            return "forever"
-        except NotFound as error:
-            return error.details.get("deleted_at")
-        events = [(event.version, event.id, event.data) for event in self.db.stream(stream)]
-        return info.current_version, removals_of(info), events
-
-    def verify(self):
-        storage = self.node._node.parts.storage
-        return self.node._thread.wait(_faults(storage))
-
-    def lines(self):
-        return [json.loads(line) for line in self.file.read_text().splitlines()]
-
-    def write(self, lines):
-        self.file.write_text("".join(json.dumps(one, separators=(",", ":")) + "\n" for one in lines))
-
-
-async def _faults(storage):
-    return [fault for partition in range(storage.partition_count) for fault in storage.verify(partition)]
-
-
 @pytest.fixture
 def start(tmp_path, capsys):
-    with ExitStack() as nodes:
-
-        def start(partitions=2, window_ms=Node.window_ms, **users):
-            entries = [listed(name, grants) for name, grants in users.items()]
-            users_file = write_users(tmp_path / "users.yaml", *entries) if users else ""
-            node = Node(partitions=partitions, users_file=users_file)
-            node.window_ms = window_ms
-            nodes.enter_context(node)
-            return Cluster(node, nodes.enter_context(node.blocking_client()), tmp_path, capsys)
-
+    with starting(tmp_path, capsys) as start:
         yield start
 
 

@@ -29,6 +29,7 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
 from allsource.storage.model.scavenge import Scavenge, ScavengeProgress, progress_of
 from tests.storage.contract import LABELS, PARTITIONS, P
+from tests.storage.timer_log_contract import TimerLogContract
 
 STREAMS = [name for name in [f"s{n}" for n in range(40)] if partition_of(name, PARTITIONS) == P][:3]
 TAG = next(tag for tag in map(str, range(99)) if partition_of(f"{{{tag}}}", PARTITIONS) == P)
@@ -180,7 +181,7 @@ def check_lookups(storage):
     assert list(storage.verify(P)) == []
 
 
-class ScavengeContract:
+class ScavengeContract(TimerLogContract):
     """Needs the fixtures of `StorageContract`."""
 
     @pytest.mark.parametrize("seed", range(3))

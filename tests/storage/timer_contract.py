@@ -181,6 +181,18 @@ class TimerContract:
         await api.append(order, event(), "no_stream")
         assert [(each.version, each.erased) for each in await stored(api, order)] == [(1, False)]
 
+    async def test_erasing_by_label_cancels_the_timers_that_have_it(self, api: Any, order: str) -> None:
+        label, other = uuid4().hex, f"{order}-2"
+        await api.append(
+            order, event(), labels=[label], timers=[timer("a", labels=[label, "x"]), timer("b")]
+        )
+        await api.append(other, [], timers=[timer("a", labels=[label]), timer("c", labels=["x"])])
+        planned = await api.erase_by_label([label], dry_run=True)
+        assert (planned.streams, planned.timers, await names(api, other)) == ({order: 1}, 2, ["a", "c"])
+        assert await api.erase_by_label([label]) == planned
+        assert (await names(api, order), await names(api, other)) == (["b"], ["c"])
+        assert (await api.append(other, event(), "no_stream")).streams[0].first_version == 1
+
     async def test_invalid_timers_are_rejected(self, api: Any, order: str) -> None:
         large = "x" * (TIMER_BYTES_MAX // 2)
         await api.append(order, [], timers=[timer(str(number)) for number in range(TIMERS_MAX)])

@@ -58,13 +58,13 @@ class Site:
         for number in range(count):
             await self.client.append(stream.format(number), NewEvent.json("T", number))
 
-    def scavenge(self):
-        """Scavenge now, as if the deduplication window had passed."""
+    def scavenge(self, *, window_has_passed=True):
+        """Scavenge now, by default as if the deduplication window had passed."""
         parts = self.nodes.running["n1"].parts
         parts.participation.member.driver.save_commits()
         for partition in range(PARTITIONS):
             bound = parts.participation.member.replica.commit_index(partition)
-            list(Scavenge(parts.storage, partition, bound, 1 << 61).steps())
+            list(Scavenge(parts.storage, partition, bound, window_has_passed << 61).steps())
 
 
 def restore_write_by_write(monkeypatch, restore):

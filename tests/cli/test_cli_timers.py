@@ -1,0 +1,156 @@
+"""Timers on the command line: the listing, status, erasure, export, import and restore."""
+
+from __future__ import annotations
+
+import json
+import time
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import structlog
+
+from allsource import NewEvent, Timer, TimerFired
+from allsource.cli.transfer import export
+from allsource.config.load import load_settings
+from allsource.storage.model.events import BINARY
+from allsource.storage.model.times import rfc3339
+from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
+from tests.support.backups import Site
+from tests.support.trading import running
+from tests.support.transfers import starting
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def start(tmp_path, capsys):
+    with starting(tmp_path, capsys) as start:
+        yield start
+
+
+def wait(condition):
+    deadline = time.monotonic() + DEADLINE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def pending(cluster):
+    """Everything about the pending timers, except the ids that their events will get."""
+    return sorted((*each[:3], each.event[1:], each.labels) for each in cluster.db.scan_timers())
+
+
+def test_timers_are_listed_counted_and_erased(start):
+    cluster = start()
+    assert cluster.run("timers")[0] == 0
+    due = datetime(2300, 1, 1, tzinfo=UTC)
+    cluster.db.append("a", [], timers=[timer("late", due, labels=["ada"]), timer("early")])
+    cluster.db.append("b", event(), timers=[timer("tab", due, data="\t")])
+    assert [line.split("\t")[1] for line in cluster.run("timers", "a")[1].splitlines()] == ["early", "late"]
+    line = cluster.run("timers", "--prefix", "b")[1]
+    assert line.split("\t") == ["b", "tab", "2300-01-01T00:00:00.000000Z", "Due", '"\\t"']
+    listed = [json.loads(line) for line in cluster.run("timers", "--json")[1].splitlines()]
+    assert {(each["name"], *each["labels"], each["event"]["data"]) for each in listed} == {
+        ("late", "ada", "late"),
+        ("early", "early"),
+        ("tab", "\t"),
+    }
+    wait(lambda: cluster.db.cluster()["timers"] == {"pending": 3, "overdue": 0, "late_ms": 0})
+    assert "3 pending" in cluster.run("status")[1]
+    assert json.loads(cluster.run("erase", "--label", "ada", "--yes", "--json")[1])["timers"] == 1
+    assert [each.name for each in cluster.db.timers("a")] == ["early"]
+
+
+@pytest.mark.parametrize("options", [(), ("--sort",)], ids=["plain", "sorted"])
+def test_an_import_sets_the_timers_of_the_last_export_once(start, options):
+    source, target = start(), start(partitions=3)
+    binary = NewEvent("Raw", b"\xff\n", b"null", BINARY)
+    source.db.append("a", event(), timers=[timer("stays", labels=["x"]), timer("goes"), timer("moves")])
+    source.db.append("only timers", [], timers=[Timer("raw", NEVER, binary)])
+    source.db.append("deleted", [], timers=[timer("t")])
+    source.export()
+    if not options:  # a sorted import keeps times, so it cannot be continued after setting timers
+        target.load()
+        assert pending(target) == pending(source)
+    size = source.file.stat().st_size
+    source.export()
+    assert source.file.stat().st_size == size, "nothing has changed"
+
+    source.db.append("a", [], cancel_timers=["goes"], timers=[timer("moves", 2 * NEVER)])
+    source.db.delete("deleted")
+    source.export()
+    assert "3 timers skipped" in target.load("--skip-timers", *options)
+    for again in ((), ("--again",)):
+        target.load(*options, *again)
+        assert pending(target) == pending(source)
+    target.db.append("a", [], cancel_timers=["stays"])
+    assert "3 timers set earlier" in target.load(*options)
+    assert [each.name for each in target.db.timers("a")] == ["moves"]
+    assert target.verify() == []
+
+
+@pytest.mark.parametrize("selection", [(), ("--tag", "t")], ids=["all", "a tag"])
+def test_a_timer_that_fires_during_an_export_fires_once_after_the_import(start, monkeypatch, selection):
+    source, target, pending_at = start(), start(), export.pending_at
+    source.db.append("a{t}", event(), timers=[timer("payment", timedelta(seconds=2)), timer("other")])
+    source.db.append("b{t}", event(), timers=[timer("deleted")])
+
+    async def late(*arguments):
+        wait(lambda: len(source.db.timers("a{t}")) == 1)
+        source.db.append("a{t}", event("Not exported"), timers=[timer("not exported")])
+        source.db.delete("b{t}")
+        return await pending_at(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(export, "pending_at", late)
+        source.export(*selection)
+    target.load()
+    wait(lambda: [each[:2] for each in pending(target)] == [("a{t}", "other")])
+    source.write([line for line in source.lines() if line.get("timer", {}).get("name") == "payment"])
+    assert "1 timer set earlier" in target.load()
+    assert [each.type for each in target.db.stream("a{t}")] == ["Placed", "Due"]
+
+
+def test_an_export_without_its_timer_lines_is_refused(start):
+    source, target = start(), start()
+    source.db.append("a", event(), timers=[timer("t")])
+    source.export()
+    lines = source.lines()
+    source.write([line for line in lines if "timer" not in line])
+    assert "--partial" in target.load(status=1)
+    for broken in ({"due": "soon"}, {"name": ""}, {"event": {"type": "T"}}, {"unknown": 1}):
+        source.write([{"timer": line["timer"] | broken} for line in lines if "timer" in line])
+        assert "line 1" in target.load(status=1)
+    assert pending(target) == []
+
+
+def test_a_parquet_export_says_that_it_leaves_timers_out(start, tmp_path):
+    pytest.importorskip("pyarrow")
+    source = start()
+    source.db.append("a", event(), timers=[timer("t")])
+    assert "1 pending timer left out" in source.run("export", tmp_path / "out", "--format", "parquet")[1]
+
+
+async def test_a_restore_brings_back_the_timers_of_its_time(tmp_path, capsys):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site = Site(tmp_path, capsys)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
+        placed = await client.append("a", event(), timers=[timer("payment", NOW), timer("cancelled")])
+        await after_firing(client, "a", "cancelled")
+        await client.append("a", event("Paid"), cancel_timers=["cancelled"], timers=[timer("new")])
+        site.scavenge(window_has_passed=False)  # it removes the count of that time, but not the records
+        await site.backup()
+    for options, count, remaining in (
+        ((), 1, "new"),
+        (("--until", rfc3339(placed.timestamp_us)), 2, "cancelled"),
+    ):
+        status, said = site.restore(*options)
+        assert (status, said["pending_timers"]) == (0, count)
+        assert site.command("verify", "--data-dir", site.new.parent / "n1")[0] == 0
+        async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+            assert [each.type for each in await after_firing(client, "a", remaining)].count("Due") == 1
+            with pytest.raises(TimerFired):
+                await client.append("a", [], cancel_timers=["payment"])
+            await nodes.shows("n1", lambda view: view["timers"]["pending"] == 1)
+            assert await names(client, "a") == [remaining]

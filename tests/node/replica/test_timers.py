@@ -1,0 +1,120 @@
+"""Timers in a cluster: wrong clocks, failover, a full disk, quotas and metrics."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, ReadTimers
+from allsource.storage.interface import Refusal
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.errors import AccessDenied, DiskFull, InvalidRequest
+from allsource.storage.model.priority import Priority
+from allsource.storage.model.queries import append_request
+from allsource.storage.model.timer_records import FROM_MARK
+from allsource.storage.model.timers import Firing
+from allsource.storage.model.times import as_datetime
+from allsource.storage.reading import timers as reading
+from tests.node.members import Cluster, streams_in, until, wall_us
+from tests.node.requests.write_path import WritePath
+from tests.storage.timer_contract import NEVER, NOW, event, timer
+
+pytestmark = pytest.mark.long
+
+STREAMS = streams_in(0, 40)
+"""Of a partition that n1 leads."""
+
+
+def request(stream, events=(), **options) -> AppendRequest:
+    return append_request("appends", [StreamAppend(stream, events, **options)], compress=False)
+
+
+async def append(cluster, stream, events=(), after_us=0, **options):
+    asked = request(stream, events, **options)._replace(after_us=after_us)
+    return await cluster.ask(min(cluster.members), asked, timeout_ms=60_000)
+
+
+def has_fired(cluster, *streams):
+    return all(any(log.head(0, stream) for log in cluster.storages.values()) for stream in streams)
+
+
+@pytest.mark.parametrize("ahead_s", [-4, 2, 3600, -3600])
+async def test_a_wrong_clock_of_the_leader_fires_nothing_early(ahead_s):
+    cluster = Cluster(3)
+    cluster.ahead_us["n1"] = ahead_s * 1_000_000
+    async with cluster:
+        await until(lambda: len(cluster.members["n1"]._cluster_clock.peer_differences(0, 0)) == 2)
+        began_us, delay = wall_us(), timedelta(milliseconds=300)
+        await append(cluster, STREAMS[0], timers=[timer("at a time", as_datetime(began_us) + delay)])
+        await append(cluster, STREAMS[1], timers=[timer("after a delay", delay)])
+        await until(lambda: has_fired(cluster, STREAMS[0]) or has_fired(cluster, STREAMS[1]))
+        assert wall_us() >= began_us + 300_000
+        await until(lambda: has_fired(cluster, *STREAMS[:2]))
+
+
+async def test_timestamps_that_a_writer_has_pushed_ahead_fire_nothing_early():
+    async with Cluster(3) as cluster:
+        due_us = wall_us() + 400_000
+        await append(cluster, STREAMS[0], timers=[timer("t", as_datetime(due_us))])
+        delayed, pushed = await asyncio.gather(
+            append(cluster, STREAMS[1], timers=[timer("t")]),
+            append(cluster, STREAMS[2], event(), after_us=due_us + 3_000_000),
+        )
+        await until(lambda: has_fired(cluster, STREAMS[0]))
+        assert wall_us() >= due_us
+        (pending,) = (await cluster.ask("n1", ReadTimers(0, STREAMS[1]))).timers()
+        assert pending.due >= as_datetime(delayed.timestamp_us) + NEVER
+        assert pushed.timestamp_us > due_us
+
+
+async def test_a_new_leader_continues_where_the_queue_was_stored(monkeypatch):
+    monkeypatch.setattr(reading, "STALE_MAX", 8)
+    async with Cluster(3) as cluster:
+        for stream in STREAMS[:20]:
+            await append(cluster, stream, timers=[timer("t", NOW)])
+        await until(lambda: has_fired(cluster, *STREAMS[:20]) and cluster.storages["n2"].mark(0, FROM_MARK))
+        soon = timedelta(milliseconds=200)
+        await asyncio.gather(
+            *[append(cluster, stream, timers=[timer("t", soon)]) for stream in STREAMS[20:]]
+        )
+        cluster.members["n1"].timers.stop()
+        cluster.kill("n1")
+        await until(lambda: cluster.views["n2"].describe()["timers"]["pending"] == 0)
+        await until(lambda: all(cluster.storages["n2"].head(0, stream) for stream in STREAMS))
+        for stream in STREAMS:
+            assert (await cluster.ask("n2", ReadStream(stream), timeout_ms=60_000)).current_version == 1
+
+
+async def test_a_full_disk_postpones_timers_and_every_node_reports_them(monkeypatch):
+    async with Cluster(3) as cluster:
+        await append(cluster, STREAMS[0], timers=[timer("a", timedelta(seconds=1)), timer("b"), timer("c")])
+        with monkeypatch.context() as patch:
+            for storage in cluster.storages.values():
+                patch.setattr(storage, "pressure", lambda: Refusal(DiskFull, "full", Priority.EVENTS))
+            assert isinstance(await append(cluster, STREAMS[1], timers=[timer("t")]), DiskFull)
+            assert isinstance(await append(cluster, STREAMS[0], cancel_timers=["c"]), AppendResult)
+            for view in cluster.views.values():
+                await until(lambda view=view: view.describe()["timers"]["overdue"] == 1)
+                samples = {name: value for name, value, *_ in view.samples()}
+                assert (samples["timers_pending"], samples["timers_fired"]) == (2, 0)
+                assert samples["timers_late_seconds"] >= 1
+        done = {"pending": 1, "overdue": 0, "late_ms": 0}
+        await until(lambda: all(view.describe()["timers"] == done for view in cluster.views.values()))
+        assert sum(member.timers.fired for member in cluster.members.values()) == 1
+
+
+async def test_a_client_cannot_move_the_queue():
+    async with Cluster(1) as cluster:
+        answer = await cluster.ask("n1", AppendRequest((), partition=0, firing=Firing(1 << 60)))
+        assert isinstance(answer, InvalidRequest)
+
+
+def test_the_event_of_a_timer_counts_for_the_quota_when_it_is_set():
+    path = WritePath(tag_bytes=400)
+    asked = [
+        path.ask(request("a{x}", timers=[timer(name, data="x" * 200)]), user="ada")[1] for name in "ab"
+    ]
+    path.settle()
+    assert [type(answer) for [answer] in asked] == [AppendResult, AccessDenied]

@@ -1,0 +1,26 @@
+"""Timers in a PostgreSQL repository that several processes have open."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from datetime import timedelta
+
+import pytest
+
+from allsource import open_repository
+from tests.storage.timer_contract import after_firing, timer
+
+pytestmark = pytest.mark.postgres
+
+
+async def test_the_timers_of_a_closed_repository_are_fired_once_by_the_others(postgres_url: str) -> None:
+    streams = [f"s-{number}" for number in range(80)]
+    async with AsyncExitStack() as stack:
+        others = [await stack.enter_async_context(open_repository(postgres_url)) for _ in range(3)]
+        async with open_repository(postgres_url) as events:
+            for stream in streams:
+                await events.append(
+                    stream, [], timers=[timer(name, timedelta(seconds=0.5)) for name in "ab"]
+                )
+        for stream in streams:
+            assert [each.json() for each in await after_firing(others[0], stream)] == ["a", "b"]

@@ -1,0 +1,231 @@
+"""The contract for timers in a log: the queue, past states and scavenging. A backend subclasses it."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from allsource.config.schema import Limits
+from allsource.storage.embedded.log_repository import _WrittenLog
+from allsource.storage.interface import INDEX_MAX
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model import deletions
+from allsource.storage.model.append import (
+    AppendRequest,
+    append_part,
+    check_append,
+    decide,
+    deletion_request,
+)
+from allsource.storage.model.entry import EVENTS, Append, Mark, NewAppend, make_entry
+from allsource.storage.model.errors import Overloaded
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.model.partition import TIMER_MARKS, partition_of
+from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.timed_append import with_timers
+from allsource.storage.model.timers import Firing, Timer, cancellations_of, timers_of
+from allsource.storage.model.times import as_datetime
+from allsource.storage.reading import timers as reading
+from allsource.storage.reading.timers import (
+    TimerQueue,
+    TimersAsOf,
+    as_of_position,
+    pending_count,
+    timer_page,
+)
+from tests.storage.contract import PARTITIONS, P
+
+STREAMS = [name for name in [f"s{n}" for n in range(99)] if partition_of(name, PARTITIONS) == P][:6]
+LIMITS = Limits()
+
+
+class TimerWriter:
+    """The only writer of partition `P`. Each entry takes a microsecond."""
+
+    def __init__(self, storage, seed=0):
+        self.storage, self.random, self.queue = storage, Random(seed), TimerQueue(storage, P)
+        self.now_us = 1
+        self.pending = {}
+        """By stream and name, the due time."""
+
+    @property
+    def last(self):
+        return self.storage.load(P).last_index
+
+    def write(self, *requests):
+        """Decide requests that concern different streams, and store them in one entry."""
+        log, end = _WrittenLog(self.storage, P, lambda: 0), self.storage.load(P)
+        decisions = [
+            with_timers(request, decide(request, check_append(request, LIMITS), log), log, self.now_us)
+            for request in requests
+        ]
+        if not all(isinstance(decision, NewAppend) for decision in decisions):
+            return False
+        entry = make_entry(
+            partition=P,
+            index=end.last_index + 1,
+            term=1,
+            kind=EVENTS,
+            first_position=end.next_position,
+            timestamp_us=self.now_us,
+            appends=decisions,
+        )
+        self.storage.write([PartitionWrite(P, HardState(1, "", entry.index), None, [entry])])
+        self.now_us += 1
+        return True
+
+    def setting(self, stream, name, due_us, events=0):
+        self.pending[stream, name] = due_us
+        timers = timers_of(stream, [Timer(name, as_datetime(due_us), NewEvent.json("Due", name))])
+        parts = (append_part(stream, [NewEvent.json("T") for _ in range(events)], "any"),) if events else ()
+        return AppendRequest(parts, timers=tuple(timers))
+
+    def cancel(self, stream, name):
+        if self.write(AppendRequest((), cancelled_timers=tuple(cancellations_of(stream, [name])))):
+            self.pending.pop((stream, name), None)
+
+    def delete(self, stream):
+        self.write(deletion_request(deletions.deletion(stream), self.random.randbytes(16), PARTITIONS))
+        self.pending = {key: due_us for key, due_us in self.pending.items() if key[0] != stream}
+
+    def fire(self):
+        """Fire through the queue, which must find exactly what is due."""
+        now_us, after, fired = self.now_us, None, set()
+        while after != "" and self.last:
+            due, after, _ = self.queue.page(self.last, now_us, after or "")
+            for stream in due:
+                request = stream.firing(now_us, LIMITS)
+                assert self.write(request)
+                assert not self.write(request)
+                fired |= {
+                    (stream.timers.stream, each.name)
+                    for each in stream.timers.pending[: len(request.parts)]
+                }
+        assert fired == {key for key, due_us in self.pending.items() if due_us <= now_us}
+        self.pending = {key: due_us for key, due_us in self.pending.items() if key not in fired}
+        if start_us := self.queue.start_to_store():
+            assert self.write(AppendRequest((), partition=P, firing=Firing(start_us)))
+
+    def act(self):
+        stream, name, draw = self.random.choice(STREAMS), self.random.choice("abc"), self.random.random()
+        if draw < 0.55:
+            due_us = max(0, self.now_us + self.random.choice((-50, -1, 0, 3, 9, 40, 10_000)))
+            assert self.write(self.setting(stream, name, due_us, self.random.randrange(2)))
+        elif draw < 0.7:
+            self.cancel(stream, name)
+        elif draw < 0.75:
+            self.delete(stream)
+        elif draw < 0.8:
+            self.queue = TimerQueue(self.storage, P)  # as after a failover
+        else:
+            self.fire()
+
+    def scavenge(self, until_us=INDEX_MAX, storage=None):
+        storage = storage or self.storage
+        list(Scavenge(storage, P, storage.load(P).last_index, until_us).steps())
+
+    def entries(self, storage=None):
+        return (storage or self.storage).entries(P, 1, INDEX_MAX, 1 << 30)
+
+
+def listed(storage, point, **options):
+    found, after = {}, None
+    while after != "":
+        streams, after = timer_page(storage, P, point, after or "", **options)
+        found |= {(each.stream, timer.name): timer.due_us for each in streams for timer in each.pending}
+    return found
+
+
+def records_in(entries):
+    return [record.content for entry in entries for append in entry.appends for record in append.timers]
+
+
+class TimerLogContract:
+    """Needs the fixtures of `StorageContract`."""
+
+    def test_marks_are_listed_by_name(self, storage):
+        writer, names = TimerWriter(storage), ["a", "b", "b 1", "b/", "bé", "c"]
+        for generation, moved in enumerate((names[::2], names, names[:3], ["b0"])):
+            marks = tuple(Mark(name, 0, generation) for name in moved)
+            entry = make_entry(
+                partition=P,
+                index=writer.last + 1,
+                term=1,
+                kind=EVENTS,
+                first_position=1,
+                timestamp_us=1,
+                appends=[NewAppend(Append((), marks), ())],
+            )
+            storage.write([PartitionWrite(P, entries=[entry])])
+            if generation % 2:
+                storage.sync()
+        storage.write([PartitionWrite(P, truncate_from=4)])
+        assert storage.mark_names(P, "", "", 9) == names
+        assert storage.mark_names(P, "b", "", 9) == names[1:5]
+        assert storage.mark_names(P, "b", "b", 2) == names[2:4]
+        assert storage.mark_names(P, "b", "bé", 9) == storage.mark_names(P + 1, "", "", 9) == []
+
+    @pytest.mark.parametrize("seed", range(2))
+    def test_the_queue_finds_what_is_due_whatever_is_scavenged(self, storage, seed, monkeypatch):
+        """A follower gets each entry late, and so as the leader has scavenged it."""
+        for name in ("STALE_MAX", "_MARKS_AT_ONCE", "_PAGE_MARKS"):
+            monkeypatch.setattr(reading, name, 3)
+        writer, follower = TimerWriter(storage, seed), MemoryStorage(partition_count=PARTITIONS)
+        for _ in range(8):
+            for _ in range(30):
+                writer.act()
+            writer.scavenge(writer.random.randrange(2 * writer.now_us))
+            storage.sync()
+            have = follower.load(P).last_index
+            missing = [entry for entry in writer.entries() if entry.index > have]
+            if missing[0].first_index == have + 1:
+                follower.write([PartitionWrite(P, HardState(1, "", writer.last), None, missing)])
+                writer.scavenge(storage=follower)
+            for log in (storage, follower):
+                if log.load(P).last_index == writer.last:
+                    assert listed(log, TimersAsOf(writer.last)) == writer.pending
+                    assert listed(log, TimersAsOf(writer.last), by_time=True) == writer.pending
+                    assert pending_count(log, P, writer.last) == len(writer.pending)
+                assert list(log.verify(P)) == []
+        writer.scavenge()
+        storage.sync()
+        assert len(records_in(writer.entries())) == len(STREAMS), (
+            "only the newest record of each stream stays"
+        )
+        assert len(storage.mark_names(P, TIMER_MARKS, "", 999)) <= 2 * len(STREAMS) + 2
+
+    def test_a_superseded_record_stays_for_the_window_unless_its_stream_is_deleted(self, storage):
+        writer = TimerWriter(storage)
+        for stream in STREAMS[:2]:
+            writer.write(writer.setting(stream, f"of {stream}", 999, events=1))
+            writer.cancel(stream, f"of {stream}")
+        writer.delete(STREAMS[0])
+        writer.scavenge(0)
+        stored = b"".join(records_in(writer.entries()))
+        assert [f"of {stream}".encode() in stored for stream in STREAMS[:2]] == [False, True]
+        writer.scavenge()
+        assert b"of " not in b"".join(records_in(writer.entries()))
+
+    def test_timers_are_read_as_of_a_position(self, storage):
+        writer, (a, b, c) = TimerWriter(storage), STREAMS[:3]
+        writer.write(writer.setting(a, "t", 901, events=1))
+        writer.write(writer.setting(b, "t", 902, events=1), writer.setting(a, "t", 903, events=2))
+        writer.write(writer.setting(c, "t", 904))
+
+        def at(position):
+            point, reached = as_of_position(storage, P, position, writer.last)
+            return reached, sorted(listed(storage, point).values())
+
+        assert [at(position) for position in range(5)] == [
+            (0, []),
+            (1, [901]),
+            (2, [901, 902]),
+            (4, [902, 903]),  # inside an append
+            (4, [902, 903, 904]),
+        ]
+        writer.scavenge()
+        assert at(4) == (4, [902, 903, 904])
+        with pytest.raises(Overloaded):
+            at(2)
