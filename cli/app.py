@@ -48,6 +48,8 @@ _SECTIONS = {
         "timers": "timers:timers",
         "tail": "transfer.tail:tail",
         "groups": "groups:groups",
+    },
+    "Export and import": {
         "export": "transfer.export:export",
         "import": "transfer.load:load",
     },

@@ -64,6 +64,7 @@ NO_BEGINNING = ["a\n", "a" * 129, "\ud800", *NO_TEXT]
 TAGGED = [("{t}a", GOOD, "any")]
 NO_NAME = ["", " a", "a\n", "a" * 129, "\ud800", *NO_TEXT]
 NO_STREAM = NO_NAME
+NO_LABELS = [[], None, "a", 5, list(map(str, range(33))), *([name] for name in NO_NAME)]
 
 
 class Wrong(NamedTuple):
@@ -139,6 +140,23 @@ WRONG = {
     "read_tag consistency": Wrong(lambda c, v: c.read_tag("t", consistency=v), "consistency", ["x", None]),
     "read_tag token": Wrong(lambda c, v: c.read_tag("j", token=v), "token", NO_TOKEN),
     "read_tag timeout": Wrong(lambda c, v: c.read_tag("t", timeout_s=v), "timeout_s", NO_TIMEOUT),
+    "read_tag query": Wrong(
+        lambda c, v: c.read_tag("t", query=v), "query", [5, "a", ["a"], {"labels": []}]
+    ),
+    "find labels": Wrong(lambda c, v: c.find(v), "label", NO_LABELS),
+    "find types": Wrong(lambda c, v: c.find(["a"], types=v), "type", NO_TYPES),
+    "find not_types": Wrong(lambda c, v: c.find(["a"], not_types=v), "type", NO_TYPES),
+    "find tag": Wrong(lambda c, v: c.find(["a"], tag=v), "tag", ["{a}", "", 5, b"a"]),
+    "find since": Wrong(lambda c, v: c.find(["a"], since=v), "time", NO_TIME),
+    "find until": Wrong(lambda c, v: c.find(["a"], until=v), "time", NO_TIME),
+    "find backward": Wrong(lambda c, v: c.find(["a"], backward=v), "backward", [1, None]),
+    "find limit": Wrong(lambda c, v: c.find(["a"], limit=v), "limit", NO_LIMIT),
+    "find consistency": Wrong(lambda c, v: c.find(["a"], consistency=v), "consistency", ["x", None]),
+    "find page": Wrong(lambda c, v: c.find(["a"], page=v), "page", NO_NUMBER),
+    "erase_by_label labels": Wrong(lambda c, v: c.erase_by_label(v), "label", NO_LABELS),
+    "erase_by_label dry_run": Wrong(
+        lambda c, v: c.erase_by_label(["a"], dry_run=v), "dry_run", [None, "no", 1]
+    ),
     "read_mark partition": Wrong(
         lambda c, v: c.read_mark(v, "m"), "partition", [-1, 32, 10**5000, True, "1", 1.0, None]
     ),

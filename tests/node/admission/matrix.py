@@ -334,6 +334,8 @@ COMMANDS = [
     Command("read invoice-1", READ_ALL),
     Command("read --partition 0", READ_ALL),
     Command("read --tag order-7", READ_ORDERS),
+    Command("find --label unused", READ_ORDERS),
+    Command("erase --label unused --yes", READ_ORDERS),  # it finds nothing
     Command("streams", READ_ALL),
     Command("streams order-", READ_ORDERS),
     Command("read --prefix order-", READ_ORDERS),
