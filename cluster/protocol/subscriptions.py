@@ -13,6 +13,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.history import Lineage, current_history, lineage_in
 from allsource.storage.model.pages import Page as Page
 from allsource.storage.model.pages import newest_of as newest_of
+from allsource.storage.model.prefixes import prefix_fields
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 _T = TypeVar("_T")
@@ -68,18 +69,31 @@ def read_of(
     history: int | None = None,
 ) -> PageRead:
     """A local read of the source from `first` on. With `waits`, it is a long poll. With a `history`, it
-    fails unless that is the current one."""
-    read = source.read(first, limit)
-    if isinstance(read, ReadPartition):
-        read = read.among(selection.prefix)._replace(
-            notices=selection.notices,
-            ordered=selection.ordered,
-            since_us=selection.since_us,
-            until_us=selection.until_us,
-        )
+    fails unless that is the current one.
+
+    An ordered reader's read is linearizable unless it waits, because a replica may lack a cause.
+    """
     not_types = selection.not_types[:TYPES_MAX]  # `span_of` applies the whole filter
-    return read._replace(
-        types=selection.types, not_types=not_types, local=True, waits=waits, history=history
+    if source.kind != "partition":
+        return source.read(first, limit)._replace(
+            types=selection.types, not_types=not_types, local=True, waits=waits, history=history
+        )
+    prefix, prefixes = prefix_fields(selection.prefix)
+    return ReadPartition(  # in one step: an ordered reader builds thousands a second
+        source.partition,
+        first,
+        limit,
+        prefix=prefix,
+        prefixes=prefixes,
+        types=selection.types,
+        not_types=not_types,
+        since_us=selection.since_us,
+        until_us=selection.until_us,
+        local=waits or not selection.ordered,
+        waits=waits,
+        history=history,
+        notices=selection.notices,
+        ordered=selection.ordered,
     )
 
 
@@ -88,12 +102,9 @@ async def fetch(ask: Callable[[PageRead], Awaitable[_T]], read: PageRead) -> _T:
 
     Stored events are read linearizably, because a replica may lack an acknowledged deletion (checker 11).
     Any replica serves them if no leader does. A long poll needs no leader: it follows a read that reached
-    the end, so its events are newer than every deletion from before that read. An ordered reader
-    waits for the leader, because only a linearizable read is sure to find a cause.
+    the end, so its events are newer than every deletion from before that read.
     """
-    if not read.waits:
-        if isinstance(read, ReadPartition) and read.ordered:
-            return await ask(read._replace(local=False))
+    if read.local and not read.waits:
         try:
             return await ask(read._replace(local=False))
         except Overloaded:  # there is a leader, and the subscription retries

@@ -206,6 +206,9 @@ class OrderedMerge:
 
     def _hold(self, partition: _Partition, spans: tuple[Span, ...]) -> None:
         for span in spans:
+            if span.next == span.first:  # the usual response in a live round
+                partition.has_more = not span.reaches_the_end
+                continue
             size = size_of(span.events)
             if span.events:
                 partition.event_bytes = max(1, size // (len(span.events) + span.omitted))
@@ -214,8 +217,7 @@ class OrderedMerge:
                 span = _cut(span, self._page_bytes)
                 size = size_of(span.events)
             partition.has_more = not span.reaches_the_end
-            if span.next > span.first:
-                self._hold_span(partition, span, size)
+            self._hold_span(partition, span, size)
             if is_too_large:
                 return
 

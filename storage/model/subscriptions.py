@@ -211,6 +211,8 @@ class Span(NamedTuple):
         filtered, its events and deleted events account for every number."""
         if self.first != first or self.next < first:
             raise Corrupt(f"{source}: asked from {first} on, and got {self.first} to before {self.next}")
+        if self.next == first and not (self.events or self.deleted):
+            return
         numbers = [first - 1, *map(_NUMBER_OF[source.kind], self.events)]
         if not all(map(lt, numbers, islice(numbers, 1, None))):
             before, at = next(pair for pair in pairwise(numbers) if pair[0] >= pair[1])

@@ -444,6 +444,8 @@ class Subscription:
 
     def _deliverable(self, source: EventSource, span: Span) -> list[Span]:
         """A checked span as the subscriber gets it."""
+        if span.next == span.first:
+            return [span]
         pieces = span.split_at_deleted(source, self._selection) if self.separates_deleted else [span]
         if not self._selection.hides_records:
             return pieces
