@@ -31,6 +31,7 @@ nav:
       - Labels: guides/labels.md
       - Conditions: guides/conditions.md
       - Subscriptions: guides/subscriptions.md
+      - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md
       - Delete events: guides/deleting.md
       - Embedded use: guides/embedded.md
@@ -103,6 +104,7 @@ nav:
       - Membership: internals/membership.md
       - Storage: internals/storage.md
       - Subscriptions: internals/subscriptions.md
+      - Ordered reading: internals/ordering.md
       - Deletion and scavenging: internals/deletion.md
       - Admission: internals/admission.md
       - Compiled nodes: internals/compiled.md

@@ -119,6 +119,21 @@ async def test_subscribing(names: dict[str, Any]) -> None:
         assert names["event"].version == version
 
 
+async def test_ordering(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+    scan, follow, observe = snippets("ordering")
+    await run(scan, names)
+    wanted = ["CustomerRegistered", "OrderPlaced", "PaymentReceived"]
+    assert capsys.readouterr().out.split() == wanted
+    async with names["node"].client(timeout_s=60) as billing:
+        await run(observe, {**names, "shop": names["client"], "billing": billing})
+    applied: list[str] = []
+    names |= {"cursor": "", "apply": lambda events, _: applied.extend(event.type for event in events)}
+    await run(
+        replaced(follow, {"batch.cursor)": "batch.cursor)\n        if batch.caught_up: break"}), names
+    )
+    assert applied == [*wanted, "OrderPlaced", "InvoiceIssued"]
+
+
 async def test_receiving_notices(names: dict[str, Any]) -> None:
     _, snippet = snippets("subscriptions")
     await names["client"].append("customer-1", [NewEvent.json("Noted") for _ in range(3)])

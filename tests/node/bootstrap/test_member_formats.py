@@ -101,8 +101,10 @@ def test_labels_wait_for_every_member_and_then_exclude_release_0_3() -> None:
     node.meet(3, 1, r3=FormatReport(1, 3))
     assert node.blocked_by() == []
     assert node.formats.format_4_refusal("labels").details["nodes"] == ["n3"]
+    assert node.formats.ordering_refusal().details["nodes"] == ["n3"]
     node.meet(3, 2, r3=FormatReport(2, 4))
     assert node.formats.format_4_refusal("labels") is None
+    assert node.formats.ordering_refusal() is None
     node.meet(3, 3, r3=FormatReport(3, 3))  # downgraded just after the leader allowed a label
     for has_deletions, has_labels in ((True, False), (True, True), (True, True)):
         node.store.has_deletions, node.store.has_labels = has_deletions, has_labels
