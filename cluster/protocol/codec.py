@@ -158,8 +158,13 @@ LAYOUTS = {layout.cls: layout for layout in (*REQUESTS, *RESULTS)}
 _REQUESTS = {layout.number: layout for layout in REQUESTS}
 _RESULTS = {layout.number: layout for layout in RESULTS}
 _OP_MAX = int(max(Op))
+_APPEND = int(Op.APPEND)
 _PASS_ON = int(Op.PASS_ON)
 _ON_BEHALF = int(Op.ON_BEHALF)
+_UP_TO_CLOCK = slice(list(LAYOUTS[AppendRequest].fields).index("after_us") + 1)
+_AFTER_CLOCK = slice(_UP_TO_CLOCK.stop, None)
+_PLAIN_APPEND: Any = AppendRequest(())[_AFTER_CLOCK]
+"""The last fields of most appends. One comparison with them is faster than `Layout.values`."""
 _SLICES_AT = list(LAYOUTS[StreamPage].fields).index("slices")
 
 
@@ -168,6 +173,9 @@ _SLICES_AT = list(LAYOUTS[StreamPage].fields).index("slices")
 
 def encode_request(request_id: int, timeout_ms: int, request: Request) -> bytes:
     """One item of a REQUESTS frame. Raises `InvalidRequest` if msgpack cannot encode it."""
+    fields: Any = request
+    if type(request) is AppendRequest and fields.after_us and fields[_AFTER_CLOCK] == _PLAIN_APPEND:
+        return pack((request_id, timeout_ms, _APPEND) + fields[_UP_TO_CLOCK])
     layout = LAYOUTS.get(type(request))
     if layout is not None:
         return pack((request_id, timeout_ms, layout.number) + layout.values(request))  # noqa: RUF005 (faster)
@@ -263,6 +271,8 @@ def _read_forwarded(item: list[Any], at: int) -> AppendRequest | ReadRequest:
 
 def encode_result(request_id: int, result: Result | Failure | AllsourceError) -> bytes:
     """One item of a RESULTS frame. Raises `InvalidRequest` if msgpack cannot encode it."""
+    if type(result) is AppendResult and result.timestamp_us:  # the common case
+        return pack((request_id, _APPEND, *result, result.timestamp_us))
     layout = LAYOUTS.get(type(result))
     if layout is None:
         assert isinstance(result, AllsourceError)

@@ -293,3 +293,16 @@ def test_the_samples_cover_the_fast_path() -> None:
     assert {type(result) for result in RESULTS} > set(QUICK)
     assert DescribeCluster() in REQUESTS
     assert any(isinstance(result, AllsourceError) for result in RESULTS)
+
+
+@pytest.mark.parametrize("timestamp_us", [0, 2**63 - 1])
+def test_both_decoders_keep_the_timestamp_outside_a_results_tuple(timestamp_us: int) -> None:
+    payload = results_of(AppendResult(3, 12, 20, 19, (), False, timestamp_us=timestamp_us))
+    for ((_, result),) in (quick_results(payload), decode_results(unpack(payload))):
+        assert (type(result), len(result), result.timestamp_us) == (AppendResult, 7, timestamp_us)
+
+
+def test_an_append_keeps_its_other_fields_beside_the_clock() -> None:
+    for request in [one._replace(after_us=5) for one in REQUESTS if isinstance(one, AppendRequest)]:
+        ((_, _, decoded),) = quick_requests(requests_of(request))
+        assert decoded == request
