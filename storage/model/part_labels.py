@@ -41,7 +41,11 @@ def check_not_erased(
 
 def label_bytes(labels: Iterable[Iterable[str]]) -> int:
     """The size of the labels of these parts in UTF-8. They need not be valid."""
-    return sum([len("".join(own).encode(errors="replace")) for own in labels])
+    size = 0
+    for own in labels:
+        for label in own:
+            size += len(label) if label.isascii() else len(label.encode(errors="replace"))
+    return size
 
 
 def may_have_had(stored: Part, kept: Iterable[PackedEvent], labels: Sequence[str]) -> bool:

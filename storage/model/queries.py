@@ -31,7 +31,7 @@ from allsource.storage.model.arguments import (
 )
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import NO_EVENTS, Events
+from allsource.storage.model.events import NO_EVENTS, Events, NewEvent
 from allsource.storage.model.expected import ANY, Expectation, parse_expected
 from allsource.storage.model.finding import FindEvents
 from allsource.storage.model.labels import Condition, Match, labels_of, query_of
@@ -90,7 +90,9 @@ def append_request(
 ) -> AppendRequest:
     """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` is the
     caller's name for `appends`. The HTTP API, which validates events itself, has its own `part_of`."""
-    if isinstance(appends, str | bytes) or not isinstance(appends, Iterable):
+    if type(appends) is not list and (
+        isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
+    ):
         raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(appends)}")
     if fail_if is not None and not isinstance(fail_if, Condition):
         raise InvalidRequest(f"fail_if must be a Condition, not {describe_value(fail_if)}")
@@ -140,6 +142,8 @@ def append_request(
 
 def has_events(events: object) -> bool:
     """False for an empty list of events. Other values are validated when they are packed."""
+    if type(events) is NewEvent:  # the common case
+        return True
     return isinstance(events, str | bytes) or not isinstance(events, Sequence) or len(events) > 0
 
 
