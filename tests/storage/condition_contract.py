@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from datetime import timedelta
 
 import pytest
 
@@ -18,6 +19,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import Condition, Match
 from allsource.storage.model.partition import partition_of, partition_of_tag
+from allsource.storage.model.timers import Timer
 from allsource.storage.postgres import searching
 from allsource.storage.reading import conditions
 from allsource.storage.repository import EventStreamRepository
@@ -209,3 +211,14 @@ class ConditionContract:
         appends = [[(A, new(), "any"), (B, [], "no_stream")], [(B, new(), "any"), (A, [], "no_stream")]]
         outcomes = await asyncio.gather(*map(events.append_many, appends), return_exceptions=True)
         assert sum(isinstance(outcome, WrongExpectedVersion) for outcome in outcomes) == 1, outcomes
+
+    async def test_a_failed_expectation_sets_no_timer(self, events: EventStreamRepository) -> None:
+        timers = [Timer("reminder", timedelta(days=1), NewEvent.json("Reminded"))]
+        await events.append(A, typed("X", "Y"), labels=["a"], timers=timers, fail_if=Condition([]))
+        with pytest.raises(ConditionFailed):
+            await events.append(B, new(), timers=timers, fail_if=Condition([Match(["a"], ["Y"])]))
+        with pytest.raises(WrongExpectedVersion):
+            await events.append(StreamAppend(A, [], 1, cancel_timers=["reminder"]))
+        assert [len(await events.timers(stream)) for stream in (A, B)] == [1, 0]
+        await events.append(StreamAppend(A, [], 2, cancel_timers=["reminder"]))
+        assert await events.timers(A) == []
