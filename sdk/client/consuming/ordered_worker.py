@@ -36,6 +36,9 @@ from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Delivery, write_cursor
 from allsource.storage.subscriptions.ordered import OrderedSubscription
 
+CLAIMS_LATE_S = 3.0
+"""After this time, a member logs the partitions that it has not been able to claim."""
+
 _log = logging.getLogger("allsource.consumer")
 
 
@@ -80,11 +83,13 @@ class OrderedWorker:
     async def run(self) -> None:
         """Run until the partitions are released or one is lost. Raises as `PartitionWorker.run` does."""
         tasks = [asyncio.create_task(partition.run()) for partition in self._partitions]
+        report = asyncio.get_running_loop().call_later(CLAIMS_LATE_S, self._report_unclaimed)
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if self.ended.is_set():
                 await asyncio.wait(tasks)
         finally:
+            report.cancel()
             for task in tasks:
                 task.cancel()
             outcomes = await asyncio.gather(*tasks, return_exceptions=True)
@@ -122,6 +127,11 @@ class OrderedWorker:
         if self._options.table is None:
             await persist(self.cut.load, self._given_up)
         return True
+
+    def _report_unclaimed(self) -> None:
+        late = [each.source.partition for each in self._partitions if not each.is_claimed.is_set()]
+        if late:
+            _log.warning("group %s: this ordered member waits for partitions %s", self._options.group, late)
 
     async def _follow(self) -> None:
         options, partitions = self._options, self._partitions

@@ -13,7 +13,7 @@ from allsource.client import (
     Notice,
     Unavailable,
 )
-from allsource.client.consuming import consumer, partition_worker
+from allsource.client.consuming import consumer, ordered_worker, partition_worker
 from allsource.client.feed import ClientFeed
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.groups import mark_of_group
@@ -94,6 +94,23 @@ async def test_no_replica_stands_in_for_a_missing_leader(client, model, monkeypa
     async with running(model.member(client)):
         await until(lambda: model.names == names_of(range(5)))
     assert refused == [False] * 3
+
+
+async def test_a_member_says_which_partition_it_cannot_claim(client, monkeypatch, caplog):
+    await write_chains(client, range(2))
+    handled, move = [], client.move_marks
+
+    async def moves_elsewhere(partition, marks):
+        if partition == 3 and "waits for" not in caplog.text:
+            assert not handled
+            raise Unavailable("this partition has no leader")
+        return await move(partition, marks)
+
+    monkeypatch.setattr(client, "move_marks", moves_elsewhere)
+    monkeypatch.setattr(ordered_worker, "CLAIMS_LATE_S", 0.2)
+    async with running(listing(client, handled)):
+        await until(lambda: len(handled) == 6)
+    assert "3]" in caplog.text
 
 
 async def test_a_replaced_member_cannot_commit(client, model):
