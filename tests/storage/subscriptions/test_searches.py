@@ -9,6 +9,7 @@ import pytest
 
 from allsource.client import Event, NewEvent, OutcomeUnknown, StoredBatch, Unavailable
 from allsource.storage.model.deletions import RANGES_MAX
+from allsource.storage.model.expected import ANY
 from allsource.storage.repository import open_repository
 from tests.storage.repository_backend import new
 
@@ -23,14 +24,14 @@ async def events():
 
 def before_erasing(events, monkeypatch, stream, action) -> None:
     """Run `action` once, before the stream's events are erased."""
-    erase, actions = events.erase, [action]
+    remove, actions = events._remove, [action]
 
-    async def patched(name, versions, *, expected_version):
-        if (name, expected_version) == (stream, "any") and actions:
+    async def patched(command, *options):
+        if (command.stream, command.expected) == (stream, ANY) and actions:
             await actions.pop()()
-        return await erase(name, versions, expected_version=expected_version)
+        return await remove(command, *options)
 
-    monkeypatch.setattr(events, "erase", patched)
+    monkeypatch.setattr(events, "_remove", patched)
 
 
 async def test_a_repeated_erasure_erases_what_an_interrupted_one_has_left(events, monkeypatch) -> None:
