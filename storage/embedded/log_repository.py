@@ -206,7 +206,7 @@ class LogRepository(EventStreamRepository):
         timestamp_us, newest_us = 0, self._end(partition).last_timestamp_us
         if isinstance(decision, NewAppend):
             given_us, after_us = request.timestamp_us, request.after_us
-            timestamp_us = time_of_append(partition, given_us, newest_us, self._now_us(), after_us)
+            timestamp_us = time_of_append(partition, given_us, newest_us, self._clock_us(), after_us)
         if may_change_timers(request):
             decision = with_timers(request, decision, log, timestamp_us)
             assert not isinstance(decision, Unfinished)

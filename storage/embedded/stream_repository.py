@@ -153,8 +153,8 @@ class EventStreamRepository(ABC):
         self._limits = limits or Limits()
         self._appends = AppendNotifier()
         self._clock_us = clock_us
-        self._latest_us = 0
-        """The latest time that `clock_us` has shown to an append."""
+        self._stored_us = 0
+        """The highest timestamp that this object has read from its store, or written to it."""
         self._clock = HybridClock(monotonic)
         self._scavenger = ScavengeScheduler(
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
@@ -414,34 +414,38 @@ class EventStreamRepository(ABC):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         request = with_after(request, self._clock.after_us(partition))
-        if request.after_us > self._latest_us + AHEAD_MAX_US:
+        if request.after_us > self._stored_us:
             request = self._within_limit(partition, request)
         try:
             appended = await self._append(partition, request, checked)
         except EventIdConflict as error:
-            self._clock.learn_from(error)
+            self._advance(error.details.get("timestamp_us", 0), partition)
             raise
-        self._clock.advance(appended.timestamp_us, partition)
+        self._advance(appended.timestamp_us, partition)
         self._appends.notify()
         return appended
 
     def _within_limit(self, partition: int, request: AppendRequest) -> AppendRequest:
-        """Apply a leader's limit to `after_us`. Raises `TimestampAhead`."""
-        if request.after_us <= self._now_us() + AHEAD_MAX_US:
+        """Apply a leader's limit to a timestamp from `observe`. Raises `TimestampAhead`.
+
+        The store's own timestamps have no limit. It has no other clock to compare with, so it cannot tell a
+        timestamp in the future from a clock that has stepped back.
+        """
+        now_us = self._clock_us()
+        if request.after_us <= now_us + AHEAD_MAX_US:
             return request
-        error = too_far_ahead(partition, request.after_us, self._latest_us)
-        if self._clock.learn_from(error):
-            logging.getLogger("allsource.clock").warning(GIVEN_UP, error.message)
+        error = too_far_ahead(partition, request.after_us, now_us)
+        self._clock.learn_from(error)
+        self._clock.advance(self._stored_us)
+        logging.getLogger("allsource.clock").warning(GIVEN_UP, error.message)
         if not is_administrative(request):
             raise error
-        return request._replace(after_us=0)
+        return request._replace(after_us=self._stored_us)
 
-    def _now_us(self) -> int:
-        """The time for an append. The limit on observed timestamps counts from the latest such time, so a
-        clock that steps back rejects nothing."""
-        now_us = self._clock_us()
-        self._latest_us = max(self._latest_us, now_us)
-        return now_us
+    def _advance(self, timestamp_us: int, partition: int) -> None:
+        if timestamp_us > self._stored_us:
+            self._stored_us = timestamp_us
+        self._clock.advance(timestamp_us, partition)
 
     def observe(self, event: Event | AppendResult) -> None:
         """Order this repository's later appends after an event, or the result of an append, that another
@@ -451,7 +455,7 @@ class EventStreamRepository(ABC):
     def _seen(self, events: list[Event]) -> list[Event]:
         """Advance the clock past a page of one partition's events, and return the page."""
         if events:
-            self._clock.advance(max(events[0].timestamp_us, events[-1].timestamp_us), events[0].partition)
+            self._advance(max(events[0].timestamp_us, events[-1].timestamp_us), events[0].partition)
         return events
 
     @abstractmethod

@@ -186,7 +186,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        appending = Appending(partition, request, checked, self._now_us, self._scavenger.window_start_us())
+        appending = Appending(
+            partition, request, checked, self._clock_us, self._scavenger.window_start_us()
+        )
         if (request.labels or request.timers or request.cancelled_timers) and not self._has_label_tables:
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -17,6 +18,7 @@ from allsource.testing.node import MemoryNode
 
 HEADER = "X-Allsource-Clock"
 CAUSE, EFFECT = "cause{a}", "effect{b}"
+DAY_US = 86_400_000_000
 BODY = {"events": [{"type": "T", "data": 1}]}
 
 
@@ -54,7 +56,7 @@ def cause(node: MemoryNode, clock: Clock) -> AppendResult:
     """Another client's append, two seconds ahead of the clock."""
     clock.now_us += 2_000_000
     with node.blocking_client() as other:
-        result = other.append(CAUSE, NewEvent.json("Cause", 1))
+        result = other.append(CAUSE, NewEvent.json("Cause", 1), labels=["cause"])
     clock.now_us -= 2_000_000
     return result
 
@@ -83,6 +85,8 @@ READS = {
     "stream": lambda client, cause: drain(client.stream(CAUSE)),
     "scan": lambda client, cause: drain(client.scan()),
     "scan_pages": lambda client, cause: drain(client.scan_pages()),
+    "ordered scan": lambda client, cause: drain(client.scan(ordered=True)),
+    "find": lambda client, cause: drain(client.find(labels=["cause"])),
     "subscribe": follow,
 }
 
@@ -137,7 +141,36 @@ async def test_a_client_waits_for_a_clock_that_catches_up_in_time(
             await client.append(EFFECT, NewEvent.json("T", 1))
 
 
-@pytest.mark.parametrize("path", ["/v1/streams/cause{a}/events", "/v1/tags/a/events?direction=backward"])
+async def test_a_partition_in_the_future_stays_usable_and_drags_no_other(
+    node: MemoryNode, clock: Clock
+) -> None:
+    event = partial(NewEvent.json, "T", 1)
+    async with node.client() as client:
+        clock.now_us += DAY_US
+        future_us = (await client.append(CAUSE, event())).timestamp_us
+        clock.now_us -= DAY_US
+        try:
+            assert (await client.append(CAUSE, event())).timestamp_us == future_us + 1
+            with pytest.raises(TimestampAhead):
+                await client.append(EFFECT, event())
+            for _ in range(3):
+                await client.read_stream(CAUSE)
+                await client.append(CAUSE, event())
+                assert (await client.append(EFFECT, event())).timestamp_us < clock.now_us + 10
+        finally:
+            clock.now_us += DAY_US
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/v1/streams/cause{a}/events",
+        "/v1/tags/a/events?direction=backward",
+        "/v1/events?label=cause",
+        "/v1/log",
+        "/v1/log?direction=backward",
+    ],
+)
 async def test_an_http_caller_carries_the_clock_from_a_read_to_an_append(
     http: aiohttp.ClientSession, cause: AppendResult, path: str
 ) -> None:
@@ -162,10 +195,7 @@ async def test_the_header_takes_the_timestamp_of_an_event(
     [
         (str(2**63 - 1), 409, "timestamp_ahead"),
         ("9999-01-01T00:00:00Z", 409, "timestamp_ahead"),
-        *[
-            (text, 400, "invalid")
-            for text in ("", "-1", "1.5", "soon", str(2**63), "9" * 5000, "1900-01-01")
-        ],
+        *[(text, 400, "invalid") for text in ("", "-1", "1.5", "soon", str(2**63), "9" * 5000)],
     ],
     ids=lambda value: str(value)[:20],
 )

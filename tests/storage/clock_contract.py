@@ -8,6 +8,7 @@ from itertools import pairwise
 import pytest
 
 from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.clock import AHEAD_MAX_US
 from allsource.storage.model.errors import InvalidRequest, TimestampAhead
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.repository import EventStreamRepository
@@ -117,26 +118,14 @@ class ClockContract:
             "WARNING"
         ]
 
-    async def test_a_partition_in_the_future_stays_usable_and_drags_no_other(
-        self, backend: RepositoryBackend
-    ) -> None:
+    async def test_repeated_observations_do_not_move_the_limit(self, backend: RepositoryBackend) -> None:
         clock = Clock()
-        clock.now += timedelta(days=1)
         async with backend.make(clock=clock) as events:
-            future_us = (await events.append(STREAMS[0], new())).timestamp_us
-            clock.now = BEGIN
-            assert (await events.append(STREAMS[0], new())).timestamp_us >= future_us
-        if not backend.reopens():
-            return
-        async with backend.make(clock=clock) as events:
-            await read(events, "read_stream")
-            assert (await events.append(STREAMS[0], new())).timestamp_us >= future_us
+            events.observe(result_at(clock() + AHEAD_MAX_US))
+            newest_us = (await events.append("a", new())).timestamp_us
+            events.observe(result_at(newest_us + AHEAD_MAX_US))
             with pytest.raises(TimestampAhead):
-                await events.append(STREAMS[1], new())
-            for _ in range(3):
-                await read(events, "read_stream")
-                await events.append(STREAMS[0], new())
-                assert (await events.append(STREAMS[1], new())).timestamp_us < clock() + 10
+                await events.append("a", new(), timeout_s=5)
 
     async def test_an_imported_time_is_kept_whatever_was_observed(self, backend: RepositoryBackend) -> None:
         clock, past = Clock(), BEGIN - timedelta(days=1)
@@ -144,3 +133,24 @@ class ClockContract:
             events.observe(result_at(clock() + 3600 * SECOND_US))
             result = await events.append_many([("a", new(), "any")], timestamp=past)
             assert result.timestamp_us == as_microseconds(past)
+
+
+class EmbeddedClockContract:
+    """What holds only without a cluster, whose leaders limit every timestamp."""
+
+    async def test_effects_stay_later_after_the_clock_has_stepped_back_a_day(
+        self, backend: RepositoryBackend
+    ) -> None:
+        clock = Clock()
+        async with backend.make(clock=clock) as events:
+            results = [await events.append(STREAMS[0], new())]
+            clock.now -= timedelta(days=1)
+            events.observe(result_at(results[0].timestamp_us + 3600 * SECOND_US))
+            with pytest.raises(TimestampAhead):
+                await events.append(STREAMS[1], new())
+            results.append(await events.append(STREAMS[1], new()))
+        if backend.reopens():
+            async with backend.make(clock=clock) as events:
+                await events.read_stream(STREAMS[1])
+                results.append(await events.append(STREAMS[2], new()))
+        assert all(a.timestamp_us + 1 == b.timestamp_us for a, b in pairwise(results))

@@ -44,19 +44,20 @@ from allsource.storage.repository import (
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.examples import literal, replaced
+from tests.storage.clock_contract import EmbeddedClockContract
 from tests.storage.repository_contract import RepositoryBackend, RepositoryContract, new
 from tests.support.backends import MemoryRepositoryBackend, RocksRepositoryBackend
 from tests.waiting import DEADLINE_S, block_calls
 
 
-class TestMemoryRepository(RepositoryContract):
+class TestMemoryRepository(RepositoryContract, EmbeddedClockContract):
     @pytest.fixture
     def backend(self) -> RepositoryBackend:
         return MemoryRepositoryBackend()
 
 
 @pytest.mark.long
-class TestRocksRepository(RepositoryContract):
+class TestRocksRepository(RepositoryContract, EmbeddedClockContract):
     @pytest.fixture
     def backend(self, tmp_path: Path) -> RepositoryBackend:
         return RocksRepositoryBackend(tmp_path)

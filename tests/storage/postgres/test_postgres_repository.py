@@ -38,6 +38,7 @@ from allsource.storage.postgres.driver import connect
 from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
 from allsource.storage.postgres.target import parse_target
 from allsource.storage.repository import EventStreamRepository, open_repository
+from tests.storage.clock_contract import EmbeddedClockContract
 from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
 from tests.storage.decision_contract import drawn_seed
 from tests.storage.deletion_contract import DeletionContract
@@ -72,7 +73,7 @@ class PostgresRepositoryBackend:
         return True
 
 
-class TestPostgresRepository(RepositoryContract):
+class TestPostgresRepository(RepositoryContract, EmbeddedClockContract):
     @pytest.fixture
     def backend(self, postgres_url: str) -> RepositoryBackend:
         return PostgresRepositoryBackend(postgres_url)
