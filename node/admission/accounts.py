@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable
 from allsource.cluster.budgets.rate import TokenBucket
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    FindEventId,
     FindEvents,
     FoundPage,
     PageRead,
@@ -98,7 +99,7 @@ class Accounts:
         if limits.events_per_s is None and limits.bytes_per_s is None:
             return reply
         events, size = _of_request(request)
-        if not events and not isinstance(request, PageRead | FindEvents):
+        if not events and not isinstance(request, PageRead | FindEvents | FindEventId):
             return reply
         account = self._accounts.setdefault(name, _Account())
         account.apply_limits(limits, self._now_us())

@@ -183,8 +183,26 @@ def request_of(
         appends = [_named_append(part, f"streams[{i}]", limits) for i, part in enumerate(draft.streams)]
     else:
         raise InvalidRequest("streams: must be a list of at least one, unless there are marks")
+    first = draft.streams[0] if stream is not None else None
+    if (
+        first
+        and first.events
+        and not (first.labels or first.timers or first.cancel_timers or draft.fail_if)
+    ):
+        request = AppendRequest((_part(*appends[0], compress=False),))  # the common case
+    else:
+        request = _request(draft, appends, "streams[0]." if stream is None else "")
+    partition_of_append(request, partitions)
+    _check_count(sum(len(part.events) for part in draft.streams), limits)
+    size = sum(part.size for part in request.parts)
+    if size > limits.append_bytes_max:
+        raise too_many_bytes(limits.append_bytes_max, size)
+    return request
+
+
+def _request(draft: AppendDraft, appends: list[StreamAppend], where: str) -> AppendRequest:
+    """`where` is the location of the first stream."""
     if not draft.marks and not any(part.events or part.timers or part.cancel_timers for part in appends):
-        where = "" if stream is not None else "streams[0]."
         raise _no_events(draft.streams[0], where, "the append sets or cancels timers")
     marks = [Mark(mark["name"], mark["position"], mark.get("generation", 0)) for mark in draft.marks]
     expected_tag = _number(draft.expected_tag, "expected_tag")
@@ -194,11 +212,6 @@ def request_of(
     )
     if (partition := _number(draft.partition, "partition")) is not None:
         request = request._replace(partition=partition)
-    partition_of_append(request, partitions)
-    _check_count(sum(len(part.events) for part in draft.streams), limits)
-    size = sum(part.size for part in request.parts)
-    if size > limits.append_bytes_max:
-        raise too_many_bytes(limits.append_bytes_max, size)
     return request
 
 
@@ -283,7 +296,7 @@ def _append(stream: str, draft: StreamDraft, where: str, limits: Limits) -> Stre
     )
 
 
-def _part(stream: str, events: list[PackedEvent], expected: Expectation, *, compress: bool) -> AppendPart:
+def _part(stream: str, events: Any, expected: Expectation, *, compress: bool) -> AppendPart:
     return AppendPart(stream, parse_expected(expected), pack_chunks(events, compress=compress))
 
 

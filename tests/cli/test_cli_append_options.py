@@ -106,6 +106,8 @@ def test_a_retry_with_a_timer_is_a_duplicate_over_http(node, client):
     body = {"events": [{**EVENT, "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"}], "timers": [LATER]}
     assert [post(node, "/streams/retried/events", body)[0] for _ in range(2)] == [201, 200]
     assert len(client.timers("retried")) == 1
+    alone = {"timers": [{**LATER, "event": {**EVENT, "id": "5b1f0a2b-3d7a-4f7e-9a51-0c7d1f0a2b3c"}}]}
+    assert [post(node, "/streams/retried/events", alone)[0] for _ in range(2)] == [201, 200]
 
 
 def test_the_command_takes_labels_a_condition_and_checks(cli, client):

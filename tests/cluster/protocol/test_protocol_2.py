@@ -277,11 +277,11 @@ def test_every_sample_survives_the_translation() -> None:
         if isinstance(request, ListStreams):
             request = request._replace(limit=min(request.limit, 2**24 - 1))
         has_timers = isinstance(request, AppendRequest) and (request.timers or request.firing)
-        is_new = has_timers or isinstance(request, FindEvents | ReadTimers)
+        is_new = has_timers or isinstance(request, FindEvents | FindEventId | ReadTimers)
         if is_new or getattr(request, "query", None) is not None:
             with pytest.raises(UpgradeRequired):
                 Connection().request(request)
-        elif not isinstance(request, ReadLag | FindEventId) and getattr(request, "token", "") != "3:99":
+        elif not isinstance(request, ReadLag) and getattr(request, "token", "") != "3:99":
             assert Connection().request(request)[1] == request
     for result in RESULTS:
         if isinstance(result, FoundPage | TimersPage):

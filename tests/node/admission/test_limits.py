@@ -20,6 +20,7 @@ from allsource.cluster.protocol.requests import (
     AppendRequest,
     ChunkSlice,
     DescribeCluster,
+    FindEventId,
     GroupHeartbeat,
     Ping,
     Pong,
@@ -89,6 +90,7 @@ def test_an_append_is_charged_at_once_and_a_read_when_it_is_answered() -> None:
     assert account.ask(ReadStream("s"), page_of(200)) == 0
     assert account.ask(ReadStream("s")) > 1_500
     assert account.refused == ["events_per_s"] * 2
+    assert account.ask(FindEventId(0, bytes(16))) > 1_500
 
 
 def test_bytes_are_counted_as_sent_on_the_wire() -> None:

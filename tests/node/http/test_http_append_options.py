@@ -41,6 +41,13 @@ def built(form: str, body: Any, stream: str | None = None) -> AppendRequest:
     return request_of(unpack(msgpack.packb(body), 2, 1000), limits, 32, stream)
 
 
+def comparable(request: AppendRequest) -> AppendRequest:
+    """The request without the random ids of its cancellations."""
+    return request._replace(
+        cancelled_timers=tuple(each._replace(id=b"") for each in request.cancelled_timers)
+    )
+
+
 def test_a_body_gives_the_request_of_the_python_call(form: str) -> None:
     event, due = NewEvent.json("T", 1, id=ID), datetime(2030, 1, 1, 11, tzinfo=UTC)
     part = {
@@ -58,13 +65,14 @@ def test_a_body_gives_the_request_of_the_python_call(form: str) -> None:
     fail_if = {"query": [{"labels": LABELS, "types": ["T"]}, {}], "after": 5}
     condition = Condition([Match(LABELS, ["T"]), Match()], 5)
     expected = append_request("", [own], fail_if=condition, compress=False)
-    assert built(form, {**part, "fail_if": fail_if}, "a-{t}") == expected
+    assert comparable(built(form, {**part, "fail_if": fail_if}, "a-{t}")) == comparable(expected)
 
     checks = [{"stream": f"c{n}-{{t}}", "expected_version": n} for n in range(3)]
     checks[0]["events"] = []
     others = [StreamAppend(f"c{n}-{{t}}", [], n) for n in range(3)]
     expected = append_request("", [own, *others], fail_if=condition, compress=False)
-    assert built(form, {"streams": [{"stream": "a-{t}", **part}, *checks], "fail_if": fail_if}) == expected
+    body = {"streams": [{"stream": "a-{t}", **part}, *checks], "fail_if": fail_if}
+    assert comparable(built(form, body)) == comparable(expected)
 
 
 BAD_PARTS: list[tuple[dict[str, Any], str]] = [

@@ -40,7 +40,7 @@ SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 UNTOLD = re.compile(
     "two events of one append have the same id"
     "|an append (can move each mark only|names each stream) once"
-    "|is in partition"
+    "|is in partition|is out of range: 0 to"
     "|expected_tag requires that all streams of the append have the same {tag}"
     "|has at most (64|128|255) bytes"
     "|fail_if concerns the events of one {tag}|can set each timer of a stream only once|the year 9999"
