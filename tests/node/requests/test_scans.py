@@ -210,3 +210,19 @@ def test_a_forward_page_fetches_few_more_entries_than_it_needs(monkeypatch: pyte
     monkeypatch.setattr(log.storage, "entries", counted)
     assert log.partition(log.index, limit=2000).events() == log.events[:2000]
     assert 20 <= len(fetched) <= 22
+
+
+def test_an_ordered_read_says_how_far_a_page_without_events_has_come(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log, start, reached = random_log(1), 1, []
+    monkeypatch.setattr(runs_module, "WORK_BYTES_MAX", 4)
+    while start <= len(log.events):
+        page = log.partition(60, from_position=start, prefix="none", ordered=True)
+        start = page.next_from
+        passed, later = log.events[start - 2], log.events[start - 1 :]
+        assert passed.timestamp_us <= page.reached_us
+        assert all(page.reached_us <= event.timestamp_us for event in later)
+        reached.append(page.reached_us)
+    assert len(set(reached)) > 10
+    assert log.partition(60, prefix="none").reached_us == 0, "other readers get the page that they know"

@@ -23,6 +23,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.config.schema import Limits
 from allsource.node.observe import metrics as names
+from allsource.node.requests.read import long_polls
 from allsource.node.requests.routing import forwarding
 from allsource.storage.interface import Refusal
 from allsource.storage.model.chunks import unpack_chunks
@@ -72,6 +73,19 @@ async def test_one_node_appends_and_reads() -> None:
         assert [event.version for event in page.events()] == [1, 2, 3]
         page = await cluster.ask("n1", ReadPartition(result.partition))
         assert page.last_position == 3
+
+
+async def test_a_node_with_only_long_polls_checks_them_once_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    checks, poll = [], long_polls.LongPolls.poll
+    async with Cluster(1) as cluster:
+        service = cluster.members["n1"].service
+        monkeypatch.setattr(long_polls.LongPolls, "poll", lambda polls: checks.append(poll(polls)))
+        answers: list[Any] = []
+        read = ReadPartition(0, 1, local=True, waits=True)
+        begun_us = service.now_us()
+        service.submit(read, timeout_ms=1500, forwarded=False, reply=answers.append)
+        await until(lambda: bool(answers))
+        assert 1 < len(checks) <= (service.now_us() - begun_us) // long_polls.TICK_US + 3
 
 
 async def test_a_conflict_names_the_actual_version() -> None:
