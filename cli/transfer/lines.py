@@ -85,6 +85,13 @@ def founding_digest(export_id: str) -> str:
     return export_id[24:] if export_id[14:15] == "8" else ""
 
 
+def is_export_of(header: Header, founding_id: str) -> bool:
+    """Whether the export is known to come from the cluster with this founding id."""
+    return bool(founding_id) and founding_digest(header.export) == founding_digest(
+        new_export_id(founding_id)
+    )
+
+
 class DeletedVersions(DeletionState, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The state of a stream, with its name."""
 

@@ -49,6 +49,7 @@ from allsource.cli.transfer.lines import (
     Stored,
     event_key_in,
     header_in,
+    is_export_of,
     other_bytes,
     section_end_in,
 )
@@ -133,7 +134,8 @@ def load(
     needs the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
     grown, run it again.
 
-    The export's pending timers are set last, and those that are overdue then fire.
+    The export's pending timers are set last, and those that are overdue then fire. The cluster that made
+    the export keeps its own.
 
     Events that the cluster has deleted stay deleted, and the import exits with status 1 unless you pass
     --skip-deleted. --undelete appends them to the ends of their streams, and prints their new versions. It
@@ -215,6 +217,8 @@ class Import:
         self._skip_timers = skip_timers
         self._timers: list[InputTimers] = []
         self._skipped_timers = 0
+        self._is_own = False
+        """Whether the current export comes from this cluster, whose timers are newer than its lines."""
         self._encoding = encoding
         self._columns = tuple(names.paths.values()) if names else ("stream", "type")
         self._reader = EventReader(_warn, names=names, keep_times=keep_times)
@@ -315,12 +319,12 @@ class Import:
             if not self._partial:
                 self._check_end(is_blank=splitter.is_blank)
             if timers := self._sorted or self._part:
-                await self._set_timers(client, timers.timers, self._completeness.events)
+                await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
 
-    async def _set_timers(self, client: Client, timers: InputTimers, events: int) -> None:
+    async def _set_timers(self, client: Client, timers: InputTimers, events: int, is_own: bool) -> None:
         """Set the timers of an export that has ended after this many events."""
         count = timers.end(events)
-        if self._skip_timers:
+        if self._skip_timers or is_own:
             self._skipped_timers += count
         else:
             self._timers.append(timers)
@@ -375,10 +379,10 @@ class Import:
                 fields = fields_of(record)
                 if self._part is None or "allsource_export" in fields:
                     await self._store()
-                    ended, events = self._part, self._completeness.events
+                    ended, events, was_own = self._part, self._completeness.events, self._is_own
                     self._part = await self._begin(client, record)
                     if ended is not None:
-                        await self._set_timers(client, ended.timers, events)
+                        await self._set_timers(client, ended.timers, events, was_own)
                 if "allsource_export" not in fields:
                     self._read(record, fields, self._part)
                 elif self._part.header is None:
@@ -395,7 +399,8 @@ class Import:
                 self._completeness.header()
         except InvalidRequest as error:
             raise InvalidRequest(f"{record.place}: {error.message}") from None
-        partitions = len((await client.cluster())["partitions"])
+        view = await client.cluster()
+        partitions = len(view["partitions"])
         whole = header is not None and header.has_whole_streams and not self._partial
         storing = Storing(
             client,
@@ -406,6 +411,7 @@ class Import:
             skip_deleted=self._skip_deleted,
         )
         self._storings.append(storing)
+        self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(in_export=header is not None, partial=self._partial)
         part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":

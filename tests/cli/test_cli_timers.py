@@ -88,6 +88,8 @@ def test_an_import_sets_the_timers_of_the_last_export_once(start, options):
     assert "3 timers set earlier" in target.load(*options)
     assert [each.name for each in target.db.timers("a")] == ["moves"]
     assert target.verify() == []
+    source.db.append("a", [], cancel_timers=["stays"])
+    assert "3 timers skipped" in source.load(), "its own export must not undo the cancellation"
 
 
 @pytest.mark.parametrize("selection", [(), ("--tag", "t")], ids=["all", "a tag"])

@@ -83,6 +83,16 @@ class Stream:
     """`deleted` until the next append, or `closed` forever."""
 
 
+class Pending(NamedTuple):
+    """A timer that was acknowledged."""
+
+    due_us: int
+    data: bytes
+    labels: tuple[str, ...]
+    may_be_lost: bool = False
+    """Whether a restore has warned that it may lack this timer."""
+
+
 @dataclass
 class Model:
     """The state of one cluster."""
@@ -105,6 +115,12 @@ class Model:
     """By group, the events that it has handled, or need not handle."""
     cursors: set[str] = field(default_factory=set)
     """The cursors that subscribers got in this history."""
+    timers: dict[str, Pending] = field(default_factory=dict)
+    """By stream."""
+    fired: set[str] = field(default_factory=set)
+    """The streams whose last timer is known to have fired."""
+    removed_timers: list[bytes] = field(default_factory=list)
+    """The data of the timers that deletions and erasures have cancelled."""
 
     def live(self, prefix: str = "") -> list[Stored]:
         return [one for one in self.events.values() if not one.deleted and one.stream.startswith(prefix)]

@@ -104,6 +104,18 @@ MUTANTS = {
         "react(); react()",
         "before its cause",
     ),
+    "deletion-keeps-timers": Mutant(
+        "storage.model.timer_records.after_deletion",
+        lambda timers, command: timers,
+        "append('log-1', 1); set_timer('log-1', 0.5); delete('log-1', False)",
+        "the timer of log-1 is pending",
+    ),
+    "import-drops-timers": Mutant(
+        "cli.transfer.timers.InputTimers.store",
+        AsyncMock(),
+        "append('log-1', 1); set_timer('log-1', 0.5); migrate()",
+        "the timer of log-1 is lost",
+    ),
     "apply-accepts-an-empty-cluster": Mutant(
         "cli.members.command.is_empty",
         lambda statuses: False,

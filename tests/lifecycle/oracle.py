@@ -18,6 +18,7 @@ from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.ordering import causes_come_first, ordered_scan_is_true
+from tests.lifecycle.timers import no_file_holds_removed_timers, timers_fire_when_due
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
 
 
@@ -29,6 +30,7 @@ async def check(world: World) -> None:
             await clause(world, group)
 
     async def all_hold() -> None:
+        await timers_fire_when_due(world)
         await events_are_readable(world)
         await labels_are_found(world)
         await conditions_are_true(world)
@@ -138,6 +140,7 @@ def no_file_holds_removed_data(world: World, files: Mapping[Path, bytes], remove
         require(any(map(holders, kept)), f"{live} is gone from every file, or the search does not work")
     world.seen["removed event searched for"] += len(removed)
     no_file_holds_removed_labels(world, files, removed)
+    no_file_holds_removed_timers(world, files)
 
 
 # -- consumer groups

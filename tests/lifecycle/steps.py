@@ -29,14 +29,16 @@ from allsource.client import (
     RetentionPolicy,
     StreamAppend,
     StreamDeleted,
+    Timer,
+    TimerFired,
 )
-from allsource.storage.model.times import rfc3339
-from tests.lifecycle import oracle
+from allsource.storage.model.times import as_datetime, rfc3339
+from tests.lifecycle import oracle, timers
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
 from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
-from tests.lifecycle.model import DATA_BYTES, Filter, Model, Stored, Stream, key_of
+from tests.lifecycle.model import DATA_BYTES, Filter, Model, Pending, Stored, Stream, key_of
 from tests.lifecycle.ordering import causes_come_first
 from tests.lifecycle.world import Backup, World, expect, require
 
@@ -191,6 +193,37 @@ async def take_seat(world: World, stream: str, then: str) -> None:
         await (erase(world, stream, 0) if then == "erase" else delete(world, stream, False))
 
 
+@step(6, stream=timers.TIMED_STREAMS, hours=(0.5, 1.5))
+async def set_timer(world: World, stream: str, hours: float) -> None:
+    """Set or replace a timer, and repeat the request. A postdated partition would fire it late."""
+    model = world.model
+    only_if(model.streams.get(stream, Stream()).state != "closed" and not model.may_be_postdated)
+    event = new_event(world, TYPES[0], world.random.randbytes(16))
+    timer = Pending(world.now_us() + int(hours * HOUR_S * 1e6), event.data, labels_for(event.id))
+    for is_retry in (False, True):
+        new = Timer(timers.NAME, as_datetime(timer.due_us), event, timer.labels)
+        result = await world.client.append(stream, [], timers=[new])
+        require(result.duplicate == is_retry, f"setting the timer of {stream} returns {result}")
+    model.timers[stream] = timer
+    model.fired.discard(stream)
+
+
+@step(3, stream=timers.TIMED_STREAMS)
+async def cancel_timer(world: World, stream: str) -> None:
+    """Append an event that cancels the timer, unless that has fired."""
+    model = world.model
+    only_if(stream in model.timers or stream in model.fired)
+    events = [new_event(world, TYPES[1], world.random.randbytes(16))]
+    try:
+        result = await world.client.append(stream, events, cancel_timers=[timers.NAME])
+    except TimerFired:
+        require(stream in model.fired, f"the timer of {stream} is said to have fired")
+        world.seen["cancellation after the firing"] += 1
+    else:
+        require(model.timers.pop(stream, None), f"the timer of {stream} is cancelled after it has fired")
+        note_stored(world, stream, events, result)
+
+
 # -- deleting
 
 
@@ -216,6 +249,8 @@ async def delete(world: World, stream: str, forever: bool) -> None:
     only_if(events and not (forever and stream in SUBSCRIBERS))
     await remove(world, events, "delete", stream, *["--forever"] * forever)
     world.model.streams[stream].state = "closed" if forever else "deleted"
+    timers.note_removed(world.model, stream)
+    world.model.fired.discard(stream)
     for event in events:
         event.deleted = True
 
@@ -237,6 +272,8 @@ async def erase_by_label(world: World, which: int, is_shared: bool) -> None:
     label = labelled[which % len(labelled)].labels[-1 if is_shared else 0]
     events = [event for event in labelled if label in event.labels]
     await remove(world, events, "erase", "--label", label)
+    for stream in [stream for stream, timer in world.model.timers.items() if label in timer.labels]:
+        timers.note_removed(world.model, stream)
     for event in events:
         event.erased = True
 
@@ -558,6 +595,7 @@ async def change_cluster(world: World, model: Model, cluster: Cluster) -> dict[s
 
 
 async def restart_members(world: World, running: dict[str, list[Filter]]) -> None:
+    await world.eventually(lambda: timers.timers_fire_when_due(world))
     await oracle.events_are_readable(world)
     for event in world.model.live():
         event.expired = False  # no policy is in force here
@@ -621,6 +659,11 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
     world.seen[f"restore {point[0]}"] += 1
     world.seen["restore that loses events"] += not model.has({e.key: e.place for e in world.model.live()})
     model.suspended = bool(model.policies)
+    require(
+        report["pending_timers"] <= len(model.timers), f"`restore` counts {report['pending_timers']} timers"
+    )
+    if any("scavenged history" in warning for warning in report["warnings"]):
+        timers.note_scavenged_history(model, newest)
     running = await change_cluster(world, model, cluster)
     for stream in missing:  # scavenging may have left no trace of its version at that time
         state, version, _ = await oracle.read(world, stream)
@@ -750,7 +793,7 @@ async def migrate(world: World, keep_times: bool = False) -> None:
         world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
-    model = Model(len(world.clusters), old.events, old.streams)
+    model = Model(len(world.clusters), old.events, old.streams, timers=old.timers)
     running = await change_cluster(world, model, world.new_cluster())
     await world.run("import", file, *["--keep-times"] * keep_times)
     found = {key_of(event): event.position async for event in world.client.scan()}

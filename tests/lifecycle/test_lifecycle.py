@@ -11,6 +11,7 @@ pytestmark = pytest.mark.long
 
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
+    set_timer('order-1', 0.5); set_timer('order-2', 1.5); set_timer('log-1', 1.5);
     widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     start_member('model', 'all'); react(); subscribe('ordered');
@@ -18,6 +19,7 @@ EVERY_STEP = parse("""
     set_policy('order-', 'age', False); erase('log-1', 0); truncate('log-2', 1); delete('order-2', False);
     erase_by_label(0, False); retry_append(0, False); backup(False); import_again(False);
     pass_time(); pass_time();
+    cancel_timer('order-1'); set_timer('log-1', 1.5); set_timer('order-1', 0.5);
     replay('ledger', True); subscribe('orders'); backup(False); prune(1); remove_policy(0);
     import_undelete(); import_csv(); rebuild_table('ledger');
     break_clock(0, -86400); kill_node(1); subscribe('ordered');
@@ -27,6 +29,7 @@ EVERY_STEP = parse("""
     stop_member('search', True); subscribe('ordered');
     resume_policies(); delete_group('search'); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
+    cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); apply_to_new_machines()
 """)
 
@@ -38,6 +41,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     left_out = STEPS.keys() - {call.name for call in outcome.calls}
     assert left_out == ({"checkpoint"} if backend == "postgres" else set())
     assert outcome.seen["restore that resumes"]
+    assert outcome.seen["timer fired"] == 3
 
 
 @pytest.mark.parametrize(("backend", "seed"), [("rocksdb", 0), ("postgres", 1)])

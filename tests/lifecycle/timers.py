@@ -1,0 +1,71 @@
+"""Timers in a lifecycle run. A stream has at most one, which is due after an hour or two have passed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from allsource.client import NotFound
+from tests.lifecycle.model import Model, Stored, Stream
+from tests.lifecycle.world import World, expect, require
+
+NAME = "timeout"
+TIMED_STREAMS = ("order-1", "order-2", "log-1")
+
+
+async def timers_fire_when_due(world: World) -> None:
+    """Exactly the timers that are not due are pending. Notes in the model the events of the others, whose
+    number `oracle.events_are_readable` checks."""
+    model = world.model
+    pending = {timer.stream: timer async for timer in world.client.scan_timers()}
+    for stream in pending.keys() - model.timers.keys():
+        require(False, f"the timer of {stream} is pending, but was cancelled or has fired")
+    for stream, timer in list(model.timers.items()):
+        is_due = timer.due_us <= world.now_us()
+        if found := pending.get(stream):
+            is_same = (found.due_us, found.event.data, found.labels) == (
+                timer.due_us,
+                timer.data,
+                timer.labels,
+            )
+            require(is_same, f"the timer of {stream} has changed")
+            expect(not is_due, f"the timer of {stream} is due, and has not fired")
+            continue
+        del model.timers[stream]
+        events = []
+        with suppress(NotFound):
+            events = [event async for event in world.client.stream(stream) if event.data == timer.data]
+        if not events and timer.may_be_lost:
+            world.seen["timer scavenged before a backup"] += 1
+            continue
+        require(events, f"the timer of {stream} is lost")
+        require(is_due and events[0].timestamp_us >= timer.due_us, f"the timer of {stream} fires early")
+        event, place = events[0], (events[0].partition, events[0].position)
+        stored = Stored(
+            event.id, stream, event.version, event.type, event.data, *place, world.now_us(), world.step
+        )
+        stored.labels = timer.labels
+        model.events[stored.key], model.streams[stream] = stored, Stream(event.version)
+        model.fired.add(stream)
+        world.seen["timer fired"] += 1
+
+
+def note_removed(model: Model, stream: str) -> None:
+    """A deletion or an erasure has cancelled the stream's timer, if it has one."""
+    if timer := model.timers.pop(stream, None):
+        model.removed_timers.append(timer.data)
+
+
+def note_scavenged_history(model: Model, later: Model) -> None:
+    """A restore has warned that its time lacks the timers which were superseded by the `later` time."""
+    for stream in TIMED_STREAMS:
+        if stream in model.timers and model.timers[stream] != later.timers.get(stream):
+            model.timers[stream] = model.timers[stream]._replace(may_be_lost=True)
+    model.fired.clear()
+
+
+def no_file_holds_removed_timers(world: World, files: Mapping[Path, bytes]) -> None:
+    for data in world.model.removed_timers:
+        holders = [path for path, content in files.items() if data[:16] in content]
+        require(not holders, f"a timer was removed, and is still in {holders[:1]}")
