@@ -30,6 +30,7 @@ nav:
       - Tags and marks: guides/tags-and-marks.md
       - Labels: guides/labels.md
       - Conditions: guides/conditions.md
+      - Timers: guides/timers.md
       - Subscriptions: guides/subscriptions.md
       - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md

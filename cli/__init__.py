@@ -5,7 +5,7 @@ what users get. Nothing that a node needs in order to serve belongs here.
 
 Commands:
 - `status`, `basic` (append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
-- `remove` (truncate, delete, erase)
+- `remove` (truncate, delete, erase), `timers`
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `backup`, `checkpoint`, `restore`, `scavenge`, `verify`, `recover` (unsafe-recover)
 - `drill`, `bench`, `compile`

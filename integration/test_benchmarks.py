@@ -104,6 +104,13 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+def test_timers_are_measured_beside_a_cluster_without_them(scratch):
+    options = ("--timers", "200", "--per-stream", "2", "--failovers", "1")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "timers", *options)
+    assert len(re.findall(r"(?:appends|failovers?)(?:\W+[1-9]\d*){2}", table)) == 3
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
 def test_find_is_measured_in_two_stores(scratch):
     options = ("--small", "200", "--large", "2000", "--searches", "2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "find", *options)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 import pytest
 
-from allsource.client import Client, NewEvent, UpgradeRequired
+from allsource.client import Client, NewEvent, Timer, UpgradeRequired
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, wait_for
 from tests.releases.builds import FORMAT_3, build_of, upgrade
 
@@ -24,6 +26,8 @@ async def test_labels_wait_for_the_last_upgrade_and_then_exclude_the_release(clu
             with pytest.raises(UpgradeRequired) as refused:
                 await client.append(stream, NewEvent.json("T", 2), labels=[LABEL])
             assert refused.value.details["nodes"] == ["n3"]
+            with pytest.raises(UpgradeRequired):
+                await client.append(stream, [], timers=[Timer("t", timedelta(0), NewEvent.json("T", 2))])
 
         assert await end(cluster, "n3") == 0
         upgrade(cluster, "n3")

@@ -19,6 +19,7 @@ NAMES = (
     "retention",
     "find",
     "conditions",
+    "timers",
     "tls",
     "fairness",
     "sizing",

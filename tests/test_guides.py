@@ -110,6 +110,24 @@ async def test_conditions(names: dict[str, Any]) -> None:
     assert [event.type for event in (await client.read_tag("ada")).events] == ["Registered", "OrderPlaced"]
 
 
+async def test_timers(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+    place, pay, listing = snippets("timers")
+    client = names["client"]
+    await run(place, names)
+    await run(listing, names)
+    assert [(timer.stream, timer.name) for timer in names["pending"]] == [("order-17", "payment")]
+    await run(pay, names)
+    assert await client.timers("order-17") == []
+    assert await types_of(client, "order-17") == ["OrderPlaced", "OrderPaid"]
+
+    await run(replaced(place, {"order-17": "order-18", "minutes=15": "0"}), names)
+    async with client.subscribe(prefix="order-18", types=["PaymentTimedOut"]) as events:
+        await anext(aiter(events))
+    await run(replaced(pay, {"order-17": "order-18"}), names)
+    assert "too late" in capsys.readouterr().out
+    assert await types_of(client, "order-18") == ["OrderPlaced", "PaymentTimedOut"]
+
+
 async def test_subscribing(names: dict[str, Any]) -> None:
     snippet, _ = snippets("subscriptions")
     await names["client"].append("order-1", [NewEvent.json(name) for name in ("Paid", "Sent", "Paid")])

@@ -11,6 +11,7 @@
 - `foreign` finds the stream, type and time in other programs' objects (pure).
 - `storing` appends imported events in order, once, at their original versions.
 - `deletions` applies the input's deletions, and `deleted` finds the events that the cluster has deleted.
+- `timers` carries pending timers through an export and an import.
 - `destination` retries the calls of an import, and `records` reads a cluster's deletion records.
 - `progress` reports progress on standard error.
 """

@@ -123,7 +123,11 @@ def _timer_in(record: Record) -> PendingTimer:
     check_name(line.name, "a timer's name")
     fields = fields_of(Record(bytes(line.event), record.place))
     check_keys(fields, ("id", "type", "data"), dict.fromkeys(EVENT_KEYS))
-    event = event_of(fields, id_in(fields), was_stored=True)
+    if (event_id := id_in(fields)) is None:
+        raise InvalidRequest(
+            "the event of a timer needs an id, so that a repeated import sets it only once"
+        )
+    event = event_of(fields, event_id, was_stored=True)
     return PendingTimer(line.stream, line.name, due_us, event, labels_of("labels", line.labels))
 
 

@@ -34,6 +34,8 @@ tests:
         values: 1+0x480
       - series: 'allsource_clock_timestamps_ahead_seconds{job="allsource", instance="n1"}'
         values: 0+0x480
+      - series: 'allsource_timers_late_seconds{job="allsource", instance="n1"}'
+        values: 2+0x480
       - series: 'allsource_backup_age_seconds{job="allsource", instance="n1"}'
         values: 0+60x480
       - series: 'allsource_backup_age_seconds{job="allsource", instance="n2"}'
@@ -90,6 +92,8 @@ tests:
         values: -9+0x480
       - series: 'allsource_clock_timestamps_ahead_seconds{job="allsource", instance="n1"}'
         values: 60+0x480
+      - series: 'allsource_timers_late_seconds{job="allsource", instance="n1"}'
+        values: 0+60x480
       - series: 'allsource_backup_age_seconds{job="allsource", instance="n1"}'
         values: 100000+60x480
       - series: 'allsource_backup_age_seconds{job="allsource", instance="n2"}'
@@ -114,6 +118,7 @@ tests:
           - {labels: '{alertname="AllsourceClockWrong"}', value: 1}
           - {labels: '{alertname="AllsourceTimestampsInFuture"}', value: 1}
           - {labels: '{alertname="AllsourceBackupOld"}', value: 1}
+          - {labels: '{alertname="AllsourceTimersLate"}', value: 1}
           - {labels: '{alertname="AllsourceInternalErrors"}', value: 1}
 
   - name: a healthy cluster neither silences nor shares the alerts of another

@@ -103,6 +103,13 @@ groups:
         annotations:
           summary: "Events on {{ $labels.instance }} are dated in the future."
           description: "Check NTP on every node."
+      - alert: AllsourceTimersLate
+        expr: allsource_timers_late_seconds > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Timers on {{ $labels.instance }} are more than a minute late."
+          description: "Check that every partition has a leader, that no disk is nearly full, and the clocks."
       - alert: AllsourceBackupOld
         expr: >-
           min by (job, cluster)

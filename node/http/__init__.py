@@ -34,6 +34,7 @@ Routes::
     writes               appends, truncation, deletion and erasure
     reads                streams, partitions, tags, marks and cluster status
     log                  all partitions in one order
+    timers               pending timers
     about                the caller's grants, the probes, the metrics and the API's index
     cluster              the cluster's recent activity, its map and membership changes
     checkpoints          checkpoints and consistent cuts

@@ -6,6 +6,7 @@
     monitors     periodic checks of the peers, the disk and the wall clocks
     scrub        the background scan for corruption
     scavenger    removes deleted data from the logs and files, in the background and on request
+    timers       fires the timers that are due, and counts the pending ones
     exit         exit statuses, and immediate exit after a fatal error
 
 This package opens no socket or file, so one test can run a whole cluster on its own storage and links.

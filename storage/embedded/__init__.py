@@ -5,6 +5,7 @@ Modules
     paging             its reads of several pages
     log_repository     a repository on top of a `Storage`, in memory or in RocksDB
     scavenging         when and how a repository applies retention policies and removes deleted data
+    firing             fires timers while a repository is open
     group_sync         group commit: concurrent writers share one fsync
 
 `storage.repository` opens a repository by URL. The PostgreSQL repository is in `storage.postgres`.

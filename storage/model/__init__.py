@@ -18,6 +18,8 @@ Modules
     conditions     an append's expectations about events that it does not write
     finding        the request and the pages of `find`, and their merge across partitions
     timers         events that are appended when they are due
+    timer_records  how a partition stores timers
+    timed_append   what an append does to timers
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
     notices        `Notice`: a deletion record as a subscriber sees it

@@ -16,7 +16,7 @@ decrease, so nothing is ever added to the part of the queue that lies before the
 
 A firing is an ordinary append of the timers' events, whose record lacks those timers. It is rejected unless
 they are still pending. So a firing and a cancellation are ordered like any two appends, and exactly one of
-them takes effect (RULES.md rule 45).
+them takes effect (RULES.md rule 46).
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share
     appending      one append as one transaction
     scavenging     applies retention, forgets the ids of deleted events, and purges
+    timers         the table of timers
     pool           the connection pool
 
 Modules of a node's storage

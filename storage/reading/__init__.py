@@ -10,5 +10,6 @@ Modules
     searching  fills a page through the index of labels
     committed  finds the end of a stream or tag as of a log index or a time
     ids        finds events by their id
+    timers     finds a stream's timers, and the streams that are due
     entries    a cache of decoded log entries
 """
