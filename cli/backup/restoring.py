@@ -146,7 +146,7 @@ class BackupRestore(Restore):
         scavenged = [partition for partition in range(len(self._ends)) if self._is_scavenged(partition)]
         if scavenged:
             self.warnings.append(
-                "that time lies in scavenged history, which lacks old positions of marks and consumer"
+                "that time may lie in scavenged history, which lacks old positions of marks and consumer"
                 " groups. They may return to an earlier position. Timers of that time are missing if they"
                 " were superseded and scavenged before the backup copied them"
             )

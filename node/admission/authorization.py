@@ -1,10 +1,9 @@
 """Decides whether a user may make a request, for both APIs.
 
-A grant of the required role must cover everything that the request touches. An append touches its streams,
-including those of its timers,
-their tags and its marks, and reads the streams of its checks and the tag of its condition. A read
-touches its stream, its tag, or all streams with its prefix. A deletion touches the stream that it names.
-Nothing is looked up, so a denial does not reveal what exists.
+A grant of the required role must cover everything that the request touches. An append touches its marks,
+the streams of its events and timers, and their tags. It reads the streams of its checks and the tag of its
+condition. A read touches its stream, its tag, or all streams with its prefix. A deletion touches the stream
+that it names. Nothing is looked up, so a denial does not reveal what exists.
 
 System streams begin with `$`. Those of a consumer group are open to its consumers. The role `ops` may read
 all of them and see each group's progress.

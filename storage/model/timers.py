@@ -99,6 +99,7 @@ def _set_timer(stream: str, timer: object, where: str) -> SetTimer:
         raise InvalidRequest(f"{where}.event must be a NewEvent, not {describe_value(event)}")
     is_delay = isinstance(due, timedelta)
     due_us = due // timedelta(microseconds=1) if isinstance(due, timedelta) else as_microseconds(due)
+    _check_due(timer.name, due_us)
     chunks, labels = pack_chunks([event], compress=False), labels_of(f"{where}.labels", timer.labels)
     return SetTimer(stream, timer.name, max(0, due_us), is_delay, chunks, labels)
 
@@ -138,8 +139,12 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         if len(timer.chunks) != 1 or timer.chunks[0].count != 1:
             raise InvalidRequest(f"timer {timer.name!r} must have exactly one event")
         check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
-        if timer.due_us > LAST_US:
-            raise InvalidRequest(f"timer {timer.name!r} is due after the year 9999")
+        _check_due(timer.name, timer.due_us)
+
+
+def _check_due(name: str, due_us: int) -> None:
+    if due_us > LAST_US:
+        raise InvalidRequest(f"timer {name!r} is due after the year 9999")
 
 
 def too_many_timer_bytes(actual: int) -> TooLarge:

@@ -121,7 +121,8 @@ def test_an_export_without_its_timer_lines_is_refused(start):
     lines = source.lines()
     source.write([line for line in lines if "timer" not in line])
     assert "--partial" in target.load(status=1)
-    for broken in ({"due": "soon"}, {"name": ""}, {"event": {"type": "T"}}, {"unknown": 1}):
+    events = ({"event": {"type": "T"}}, {"event": {"id": None, "type": "T", "data": 1}})
+    for broken in ({"due": "soon"}, {"name": ""}, {"unknown": 1}, *events):
         source.write([{"timer": line["timer"] | broken} for line in lines if "timer" in line])
         assert "line 1" in target.load(status=1)
     assert pending(target) == []

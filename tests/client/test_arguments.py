@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 import pytest
@@ -17,6 +17,7 @@ from allsource.client import (
     InvalidRequest,
     NewEvent,
     Subscription,
+    Timer,
     Unavailable,
 )
 from allsource.cluster.protocol.requests import DescribeCluster, ReadStream
@@ -65,6 +66,17 @@ TAGGED = [("{t}a", GOOD, "any")]
 NO_NAME = ["", " a", "a\n", "a" * 129, "\ud800", *NO_TEXT]
 NO_STREAM = NO_NAME
 NO_LABELS = [[], None, "a", 5, list(map(str, range(33))), *([name] for name in NO_NAME)]
+SOON = timedelta(0)
+NO_TIMERS = [
+    None,
+    "t",
+    [("t", SOON, GOOD)],
+    [Timer("t", 5, GOOD)],
+    [Timer("t", timedelta.max, GOOD)],
+    [Timer("t", SOON, [GOOD])],
+    [Timer("t", SOON, GOOD, "label")],
+    *([Timer(name, SOON, GOOD)] for name in NO_NAME),
+]
 
 
 class Wrong(NamedTuple):
@@ -350,6 +362,15 @@ WRONG = {
     "set_retention policies": Wrong(lambda c, v: c.set_retention(v), "polic", [None, 5, "a", [5]]),
     "set_retention replacing": Wrong(lambda c, v: c.set_retention([], replacing=v), "polic", [5, "a", [5]]),
     "set_retention timeout": Wrong(lambda c, v: c.set_retention([], timeout_s=v), "timeout_s", NO_TIMEOUT),
+    "append timers": Wrong(lambda c, v: c.append("s", GOOD, timers=v), "timer", NO_TIMERS),
+    "append cancel_timers": Wrong(
+        lambda c, v: c.append("s", GOOD, cancel_timers=v), "timer", [None, "t", 5, *([v] for v in NO_NAME)]
+    ),
+    "timers stream": Wrong(lambda c, v: c.timers(v), "stream", NO_STREAM),
+    "timers consistency": Wrong(lambda c, v: c.timers("s", consistency=v), "consistency", ["x", None]),
+    "timers token": Wrong(lambda c, v: c.timers("s", token=v), "token", NO_TOKEN),
+    "timers timeout": Wrong(lambda c, v: c.timers("s", timeout_s=v), "timeout_s", NO_TIMEOUT),
+    "scan_timers prefix": Wrong(lambda c, v: c.scan_timers(prefix=v), "prefix", [5, b"a", "a" * 129]),
     "group name": Wrong(lambda c, v: c.group(v), "group", ["a/b", "", None]),
     "cluster timeout": Wrong(lambda c, v: c.cluster(timeout_s=v), "timeout_s", NO_TIMEOUT),
 }

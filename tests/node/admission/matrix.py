@@ -336,6 +336,9 @@ COMMANDS = [
     Command("read --tag order-7", READ_ORDERS),
     Command("find --label unused", READ_ORDERS),
     Command("erase --label unused --yes", READ_ORDERS),  # it finds nothing
+    Command("timers order-1", READ_ORDERS),
+    Command("timers invoice-1", READ_ALL),
+    Command("timers", READ_ORDERS),
     Command("streams", READ_ALL),
     Command("streams order-", READ_ORDERS),
     Command("read --prefix order-", READ_ORDERS),
