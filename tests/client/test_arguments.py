@@ -68,7 +68,6 @@ NO_STREAM = NO_NAME
 NO_LABELS = [[], None, "a", 5, list(map(str, range(33))), *([name] for name in NO_NAME)]
 SOON = timedelta(0)
 NO_TIMERS = [
-    None,
     "t",
     [("t", SOON, GOOD)],
     [Timer("t", 5, GOOD)],
@@ -364,7 +363,7 @@ WRONG = {
     "set_retention timeout": Wrong(lambda c, v: c.set_retention([], timeout_s=v), "timeout_s", NO_TIMEOUT),
     "append timers": Wrong(lambda c, v: c.append("s", GOOD, timers=v), "timer", NO_TIMERS),
     "append cancel_timers": Wrong(
-        lambda c, v: c.append("s", GOOD, cancel_timers=v), "timer", [None, "t", 5, *([v] for v in NO_NAME)]
+        lambda c, v: c.append("s", GOOD, cancel_timers=v), "timer", ["t", 5, *([v] for v in NO_NAME)]
     ),
     "timers stream": Wrong(lambda c, v: c.timers(v), "stream", NO_STREAM),
     "timers consistency": Wrong(lambda c, v: c.timers("s", consistency=v), "consistency", ["x", None]),
