@@ -36,14 +36,19 @@ class _PackedFeed(ClientFeed):
 
     def _span_of(self, page: Page, call: Call, first: int, selection: Selection) -> Span:
         assert isinstance(page, PartitionPage)
-        events: list[Event] = []
-        for is_large, group in groupby(checked(page, call).slices, lambda piece: piece.take >= _PACKED_MIN):
-            if is_large:
-                events += [_placeholder(page, piece, call) for piece in group]
-            else:
-                events += wanted_of(page._replace(slices=tuple(group)), call)
-        omitted = sum([piece.take for piece in page.slices]) - len(events)
-        return span_of(page, events, first, Selection())._replace(omitted=omitted)
+        counts = [piece.take for piece in page.slices]
+        events = wanted_of(page, call) if max(counts, default=0) < _PACKED_MIN else _packed(page, call)
+        return span_of(page, events, first, Selection())._replace(omitted=sum(counts) - len(events))
+
+
+def _packed(page: PartitionPage, call: Call) -> list[Event]:
+    events: list[Event] = []
+    for is_large, group in groupby(checked(page, call).slices, lambda piece: piece.take >= _PACKED_MIN):
+        if is_large:
+            events += [_placeholder(page, piece, call) for piece in group]
+        else:
+            events += wanted_of(page._replace(slices=tuple(group)), call)
+    return events
 
 
 def _placeholder(page: PartitionPage, piece: ChunkSlice, call: Call) -> _Placeholder:

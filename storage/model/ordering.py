@@ -33,7 +33,7 @@ from allsource.storage.model.subscriptions import EVENT_BYTES, Delivery, Span, s
 
 _NEVER = 1 << 64
 """Later than every timestamp and every round."""
-_EVENT_BYTES_AT_FIRST = 256
+_EVENT_BYTES_AT_FIRST = 512
 """The size that is assumed of a partition's events before the first have arrived."""
 
 _timestamp_of = attrgetter("timestamp_us")
@@ -182,7 +182,8 @@ class OrderedMerge:
         return [self._fetch_of(partition) for partition in self._all]
 
     def _fetch_of(self, partition: _Partition) -> Fetch:
-        limit = min(self._page_events, self._page_bytes // partition.event_bytes)
+        size = self._page_bytes * 7 // 8  # a margin, so that few pages are cut
+        limit = min(self._page_events, size // partition.event_bytes)
         return Fetch(partition.number, partition.next, max(1, limit))
 
     def add(self, number: int, *spans: Span) -> None:
