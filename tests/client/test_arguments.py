@@ -335,6 +335,15 @@ WRONG = {
     "consumer table": Wrong(lambda c, v: c.consumer("g", table=v, poison="park"), "table", [object()]),
     "consumer handler": Wrong(lambda c, v: c.consumer("g")(v), "BlockingClient", [print, lambda *_: None]),
     "subscribe on_deleted": Wrong(lambda c, v: c.subscribe(on_deleted=v), "on_deleted", [None, "stop", 1]),
+    "scan ordered": Wrong(lambda c, v: c.scan(ordered=v), "ordered", [None, "yes", 1]),
+    "scan prefetch_bytes": Wrong(
+        lambda c, v: c.scan(ordered=True, prefetch_bytes=v), "prefetch_bytes", [0, "1MB", True]
+    ),
+    "scan_pages ordered": Wrong(lambda c, v: c.scan_pages(ordered=v), "ordered", [None, "yes", 1, True]),
+    "subscribe ordered": Wrong(lambda c, v: c.subscribe(ordered=v), "ordered", [None, "yes", 1]),
+    "subscribe prefetch_bytes": Wrong(
+        lambda c, v: c.subscribe(prefetch_bytes=v), "prefetch_bytes", [0, "1MB", True]
+    ),
     "subscribe notices": Wrong(lambda c, v: c.subscribe(notices=v), "notices", [None, "yes", 1]),
     "consumer on_deleted": Wrong(lambda c, v: c.consumer("g", on_deleted=v), "on_deleted", [None, "stop"]),
     "consumer notices": Wrong(lambda c, v: c.consumer("g", notices=v), "notices", [None, "yes", 1]),
