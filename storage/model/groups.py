@@ -163,7 +163,7 @@ def parking_mark(name: str) -> str:
 
 def claim_mark(name: str) -> str:
     """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
-    value, so only one claim gets a generation. In partition 0, an ordered member then counts its cuts."""
+    value, so only one claim gets a generation."""
     return f"{_MARKS}{name}/claim"
 
 

@@ -26,11 +26,10 @@ from allsource.client.consuming.retry import RetryAbandoned, persist, unless_giv
 from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
 from allsource.client.errors import PartitionLost
-from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
-from allsource.storage.model.groups import claim_mark, cut_mark, is_bookkeeping, skip_mark
+from allsource.storage.model.groups import cut_mark, is_bookkeeping, skip_mark
 from allsource.storage.model.history import current_history
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Delivery, write_cursor
@@ -125,7 +124,7 @@ class OrderedWorker:
         if share.paused or share.version != self._version:
             return False
         if self._options.table is None:
-            await persist(self.cut.load, self._given_up)
+            await self.cut.load(self._given_up)
         return True
 
     def _report_unclaimed(self) -> None:
@@ -299,8 +298,8 @@ class StoredCut:
 
     def __init__(self, store: ConsumerStore, group: str, partitions: list[_OrderedPartition]) -> None:
         self._store, self._group, self._partitions = store, group, partitions
-        self._saved = [0] * len(partitions)
-        self._writes = 0
+        self._saved = [-1] * len(partitions)
+        """The positions that this member has stored, so its first write has all partitions."""
         self._writing: asyncio.Task[None] | None = None
         self._unconfirmed: dict[int, int] = {}
         """The positions of the last write, which is repeated exactly until its outcome is known."""
@@ -308,18 +307,23 @@ class StoredCut:
     def _name(self, partition: _OrderedPartition) -> str:
         return cut_mark(self._group, partition.source.partition, current_history(partition.lineage))
 
-    async def load(self) -> None:
-        """Move the claimed partitions to the stored cut."""
+    async def load(self, given_up: asyncio.Event) -> None:
+        """Move the claimed partitions to the stored cut, and store it again with the new generations, which
+        fences the previous member. Raises `PartitionLost`, and as `persist` does."""
+        before = None
+        while (positions := await persist(self._read, given_up)) != before:  # that member may still write
+            before = positions
+        for partition, position in zip(self._partitions, positions, strict=True):
+            partition.progress.reach(position)
+        await persist(lambda: self.save(0, 0), given_up)
 
+    async def _read(self) -> list[int]:
         async def position_of(partition: _OrderedPartition) -> int:
             cut = await self._store.read_mark(0, self._name(partition))
             changed = await self._store.read_mark(partition.source.partition, skip_mark(self._group))
             return cut.position if cut.generation >= changed.generation else 0
 
-        positions = await asyncio.gather(*map(position_of, self._partitions))
-        for partition, position in zip(self._partitions, positions, strict=True):
-            partition.progress.reach(position)
-        self._saved = [partition.progress.position for partition in self._partitions]
+        return await asyncio.gather(*map(position_of, self._partitions))
 
     async def save(self, partition: int, position: int) -> None:
         """Store the current cut, unless the stored one has reached this position. Raises `PartitionLost`,
@@ -340,13 +344,10 @@ class StoredCut:
         if not self._unconfirmed:
             current = enumerate([partition.progress.position for partition in partitions])
             self._unconfirmed = {number: at for number, at in current if at > self._saved[number]}
-            self._writes += 1
         marks = [
             Mark(self._name(partitions[number]), position, partitions[number].generation)
             for number, position in self._unconfirmed.items()
         ]
-        if len(marks) < MARKS_MAX:  # so that the cut does not change while a successor reads it
-            marks.append(Mark(claim_mark(self._group), self._writes, partitions[0].generation))
         try:
             await self._store.move_marks(0, marks)
         except MarkRefused as refused:

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,15 +11,19 @@ from allsource.client import (
     EventsDeleted,
     HandlerFailed,
     InvalidRequest,
+    Mark,
     Notice,
+    PartitionLost,
     Unavailable,
 )
 from allsource.client.consuming import consumer, ordered_worker, partition_worker
 from allsource.client.feed import ClientFeed
 from allsource.node.consumer_groups import coordinator
-from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.append import MARKS_MAX
+from allsource.storage.model.groups import claim_mark, mark_of_group
 from allsource.storage.model.pages import ReadPartition
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.subscriptions import EventSource
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.members import caught_up, running, until_state
 from tests.support.consumers import Running
@@ -322,3 +327,59 @@ async def test_a_blocking_member_is_ordered(node, client):
             member.stop()
             await asyncio.to_thread(thread.join)
     assert handled == await streams_by_time(client)
+
+
+def claimed_cut(client, count, generation):
+    """The cut of a member that has claimed `count` partitions, and their progress. The node has fewer, so
+    its partition 0 holds all marks."""
+    partitions = [
+        SimpleNamespace(
+            source=EventSource("partition", number),
+            lineage=(),
+            generation=generation,
+            progress=partition_worker.HandledPositions(0),
+        )
+        for number in range(count)
+    ]
+    store = SimpleNamespace(
+        read_mark=lambda _, name: client.read_mark(0, name), move_marks=client.move_marks
+    )
+    return ordered_worker.StoredCut(store, "g", partitions), [each.progress for each in partitions]
+
+
+async def move_all(cut, progress, position):
+    for each in progress:
+        each.reach(position)
+    await cut.save(0, position)
+
+
+async def test_a_replaced_member_cannot_store_a_cut_of_the_most_partitions(client):
+    old, progress = claimed_cut(client, MARKS_MAX, 1)
+    await move_all(old, progress, 5)
+    new, loaded = claimed_cut(client, MARKS_MAX, 2)
+    await client.move_marks(0, [Mark(claim_mark("g"), 0, 2)])
+    await new.load(asyncio.Event())
+    assert {each.position for each in loaded} == {5}
+    with pytest.raises(PartitionLost):
+        await move_all(old, progress, 9)
+
+
+async def test_a_successor_does_not_mix_two_cuts(client):
+    old, progress = claimed_cut(client, 2, 1)
+    await move_all(old, progress, 5)
+    is_first, moved = True, asyncio.Event()
+
+    async def read_mark(partition, name):
+        """The old member stores a cut between the reads of the two positions."""
+        nonlocal is_first
+        if not is_first:
+            await moved.wait()
+        is_first = False
+        mark = await client.read_mark(partition, name)
+        await move_all(old, progress, 9)
+        moved.set()
+        return mark
+
+    new, loaded = claimed_cut(SimpleNamespace(read_mark=read_mark, move_marks=client.move_marks), 2, 2)
+    await new.load(asyncio.Event())
+    assert [each.position for each in loaded] == [9, 9]
