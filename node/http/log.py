@@ -156,7 +156,8 @@ class LogRoutes(ServiceRoutes):
     ) -> _Page:
         sources, loop = selection.sources(self.partitions), asyncio.get_running_loop()
         cursor = read_cursor(before, sources) if before else {}
-        merge = BackwardMerge({source.partition: cursor.get(source, 0) for source in sources}, limit)
+        befores = {source.partition: cursor.get(source, 0) for source in sources}
+        merge = BackwardMerge(befores, limit, self.limits.read_bytes_max)
 
         async def read(partition: int, last: int, most: int) -> None:
             asked = read_of(sources[partition], last, selection, most, waits=False)

@@ -297,18 +297,23 @@ class OrderedMerge:
 
 class BackwardMerge:
     """Collects the newest `limit` events of several partitions by (timestamp, partition, position), each
-    partition before its position in `befores`; 0 means from its newest event on.
+    partition before its position in `befores`; 0 means from its newest event on. It stops early when the
+    events have `bytes_max` bytes.
 
     The caller reads what is `wanted`, passes each page to `add`, and calls `release`, as often as it likes.
     """
 
-    def __init__(self, befores: Mapping[int, int], limit: int) -> None:
+    def __init__(self, befores: Mapping[int, int], limit: int, bytes_max: int) -> None:
         self.events: list[Event] = []
         """The result so far, newest first."""
-        self._limit = limit
+        self._limit, self._bytes_left = limit, bytes_max
         self._unread = dict(befores)
         """By partition, the position before which nothing has been read."""
         self._held: list[Event] = []
+
+    @property
+    def _has_room(self) -> bool:
+        return len(self.events) < self._limit and self._bytes_left > 0
 
     def wanted(self) -> list[tuple[int, int]]:
         """The partitions to read backward now, each with its first position; 0 for the newest."""
@@ -316,7 +321,7 @@ class BackwardMerge:
         return [
             (partition, max(0, before - 1))
             for partition, before in self._unread.items()
-            if before != 1 and partition not in holding and len(self.events) < self._limit
+            if before != 1 and partition not in holding and self._has_room
         ]
 
     def add(self, partition: int, events: list[Event], next_from: int) -> None:
@@ -331,8 +336,9 @@ class BackwardMerge:
         counts = Counter(event.partition for event in self._held)
         if any(before != 1 and not counts[partition] for partition, before in self._unread.items()):
             return
-        while self._held and len(self.events) < self._limit:
+        while self._held and self._has_room:
             self.events.append(event := self._held.pop())
+            self._bytes_left -= len(event.data) + len(event.metadata)
             counts[event.partition] -= 1
             if not counts[event.partition] and self._unread[event.partition] != 1:
                 return

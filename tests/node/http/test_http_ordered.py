@@ -12,6 +12,7 @@ import pytest
 
 from allsource import NewEvent
 from allsource.client import BlockingClient, UpgradeRequired
+from allsource.config.schema import Limits
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.http import log
 from allsource.node.http.connection import HttpConnection
@@ -103,6 +104,15 @@ async def test_the_newest_events_may_all_be_in_one_partition(http, client, prefi
     monkeypatch.setattr(log, "BACKWARD_STEPS", 1)
     read = await pages(http, prefix=prefix, direction="backward")
     assert (len(read) > 1, numbers_in(read)) == (True, [*range(99, 0, -1), None])
+
+
+async def test_a_backward_page_ends_at_the_limit_of_bytes(http, client, prefix) -> None:
+    padding = 500_000
+    most = Limits().read_bytes_max // padding + 1
+    write_chain(client, prefix, range(2 * most + 1), padding)
+    read = await pages(http, prefix=prefix, direction="backward")
+    assert numbers_in(read)[::-1] == list(range(2 * most + 1))
+    assert max(len(page["events"]) for page in read) <= most
 
 
 async def test_a_page_of_cloudevents_links_to_the_next(http, client, prefix) -> None:
