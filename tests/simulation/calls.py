@@ -32,6 +32,17 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 
+def operation_of(request: AppendRequest, client: int, partition: int, now_us: int) -> AppendOperation:
+    """The record of an append that was sent, and whose outcome the checkers do not know."""
+    intents = [
+        Intent(
+            stream, expected, tuple([event[0] for chunk in chunks for event in msgpack.unpackb(chunk.data)])
+        )
+        for stream, expected, chunks in request.parts
+    ]
+    return AppendOperation(client, partition, tuple(intents), now_us, marks=tuple(request.marks))
+
+
 class Calls:
     """Replaces a client's `Dispatcher`."""
 
@@ -78,28 +89,13 @@ class Calls:
         self, request: Request, partition: int, timeout_s: float, size: int, *, local: bool = False
     ) -> Call:
         if isinstance(request, AppendRequest):
-            self._write_down(request, partition)
+            self._history.appends.append(operation_of(request, self._number, partition, self._world.now))
         call = self._begin(request, partition, timeout_s, size, local)
         call.future.add_done_callback(lambda _: self._gate.leave(size))
         return call
 
     def watch(self, request: PageRead, partition: int, timeout_s: float) -> Call:
         return self._begin(request, partition, timeout_s, 0, request.local)
-
-    def _write_down(self, request: AppendRequest, partition: int) -> None:
-        intents = [
-            Intent(
-                stream,
-                expected,
-                tuple([event[0] for chunk in chunks for event in msgpack.unpackb(chunk.data)]),
-            )
-            for stream, expected, chunks in request.parts
-        ]
-        self._history.appends.append(
-            AppendOperation(
-                self._number, partition, tuple(intents), self._world.now, marks=tuple(request.marks)
-            )
-        )
 
     # -- attempts
 

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from allsource.storage.model.entry import Entry, Mark
-from allsource.storage.model.partition import DELETION_MARKS, tag_of
+from allsource.storage.model.partition import DELETION_MARKS, TIMER_MARKS, tag_of
 from tests.simulation.disk import ids_of, parts_of
 from tests.simulation.history import (
     A_TAG,
@@ -148,8 +148,10 @@ class Evidence:
 
 
 def content_of(entry: Entry, ordinal: int) -> Content:
-    """What one append of an entry holds, without the mark that the leader adds to a deletion."""
-    marks = tuple([one for one in entry.appends[ordinal].marks if not one.name.startswith(DELETION_MARKS)])
+    """What one append of an entry holds, without the marks that the leader adds for deletions and
+    timers."""
+    added = DELETION_MARKS, TIMER_MARKS
+    marks = tuple([one for one in entry.appends[ordinal].marks if not one.name.startswith(added)])
     return Content(entry.partition, tuple(ids_of(entry, ordinal)), marks)
 
 

@@ -16,6 +16,7 @@ from allsource.storage.model.entry import EVENTS, Entry, Mark
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, is_met
 from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.timer_records import QUEUE_MARKS, queued_at, stream_mark_of
 
 Key = tuple[str, int]
 """An event, by its stream and version."""
@@ -138,9 +139,16 @@ class Ledger:
                     return f"it lacks or alters the live event {event.key}"
         moves = {mark for append in held.appends for mark in append.marks}
         for mark in (mark for one in originals for append in one.appends for mark in append.marks):
-            if mark not in moves and self._marks[mark.name] == mark:
+            if mark not in moves and self._marks[mark.name] == mark and not self._is_stale(mark):
                 return f"it lacks the newest move {mark}"
         return ""
+
+    def _is_stale(self, mark: Mark) -> bool:
+        """Whether it is a place in the queue of timers that its stream has left."""
+        name = mark.name
+        return name.startswith(QUEUE_MARKS) and self._marks[stream_mark_of(name)].position != queued_at(
+            name
+        )
 
     def _may_become(self, event: Held, kept: Held | None) -> bool:
         if kept is None:

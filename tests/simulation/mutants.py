@@ -46,6 +46,7 @@ from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
 from tests.simulation.order_mutants import ORDER_MUTANTS
 from tests.simulation.service_mutants import SERVICE_MUTANTS
+from tests.simulation.timers import TIMER_MUTANTS
 
 
 @dataclass(frozen=True)
@@ -459,6 +460,7 @@ MUTANTS: dict[str, Mutant] = {
         name: Mutant(what, broken=broken, theme="conditions")
         for name, (what, broken) in CONDITION_MUTANTS.items()
     },
+    **{name: Mutant(what, broken=broken, theme="timers") for name, (what, broken) in TIMER_MUTANTS.items()},
     **{
         name: Mutant(what, broken=broken, theme="disasters")
         for name, (what, broken) in DISASTER_MUTANTS.items()

@@ -105,6 +105,7 @@ class NodeCode(RequestHandler):
         self._waiting: dict[int, Callable[[], None]] = {}
         """Callbacks that notify the pending requests if the process dies."""
         self._asked = 0
+        self.on_death: Callable[[], None] = lambda: None
         log, limits = NodeLog(node), Limits()
         entries = RecentEntries(log)
         instruments = Instruments(LockFreeMetrics(clock=lambda: node.clock() / 1e6))
@@ -155,6 +156,8 @@ class NodeCode(RequestHandler):
             in_flight_max=Limits().queue_capacity,
             held_bytes_max=Limits().held_bytes_max,
         )
+        self.submit_system = self._real.submit
+        """For the node's own requests."""
 
     def _wall_us(self) -> int:
         """Roughly synchronized wall clocks, which the deduplication window and ordered reading need."""
@@ -302,6 +305,7 @@ class NodeCode(RequestHandler):
         self._real.damaged(partition)
 
     def process_died(self) -> None:
+        self.on_death()
         waiting, self._waiting = self._waiting, {}
         for lost in waiting.values():
             lost()

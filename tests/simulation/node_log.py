@@ -24,6 +24,7 @@ class NodeLog:
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self.partition_count = node.plan.partitions
+        self.has_labels = bool(node.plan.timed_writers or node.plan.conditional_writers)
 
     def pressure(self) -> Refusal | None:
         return Refusal(DiskFull, "no room") if self._node.is_full else None
@@ -47,6 +48,10 @@ class NodeLog:
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:
         return self._node.disk.index[partition].mark(name, index_max)
+
+    def mark_names(self, partition: int, prefix: str, after: str, limit: int) -> list[str]:
+        names = self._node.disk.index[partition].marks
+        return sorted(name for name in names if name.startswith(prefix) and name > after)[:limit]
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
         place = self._node.disk.index[partition].appends.get(first_event_id)

@@ -174,6 +174,8 @@ class Plan:
     """How far each node's wall clock is ahead of the true time."""
     conditional_writers: int = 0
     """The number of writers with random conditions (real node code only)."""
+    timed_writers: int = 0
+    """The number of writers that set and cancel timers (real node code only)."""
     founders: int = 0
     """How many nodes found the cluster; the others may join it (`operator`). 0: all nodes are permanent
     members, and there is no cluster map."""

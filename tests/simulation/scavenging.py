@@ -60,7 +60,8 @@ class Scavenger:
     def _steps(self, partition: int) -> Iterator[None]:
         node = self._node
         bound = node.disk.view[partition].hard.commit
-        return Scavenge(NodeLog(node), partition, bound, node.invariants.window.advance()).steps()
+        forget_until_us = node.invariants.window.advance()
+        return Scavenge(NodeLog(node), partition, bound, forget_until_us, is_thorough=True).steps()
 
     def finish(self) -> None:
         """Scavenge everything, and check that no deleted or erased data is left."""

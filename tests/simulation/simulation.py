@@ -44,6 +44,7 @@ from tests.simulation.operator import Operator
 from tests.simulation.plan import MARKS, Plan, stream_of
 from tests.simulation.scavenging import STEP_BYTES, Scavenger
 from tests.simulation.subscribers import STUCK_US, Subscriber
+from tests.simulation.timers import TimedOrders
 from tests.simulation.workers import GIVEN_UP_US, WorkGroup, in_virtual_time
 from tests.simulation.world import World
 
@@ -114,7 +115,9 @@ class Simulation:
             else None
         )
         self.conditional = ConditionalWriters(self.world, plan, self.nodes, self.history, self.invariants)
-        self.scavengers = [Scavenger(node) for node in self.nodes] if plan.load.deletions else []
+        self.timed = TimedOrders(self.world, plan, self.nodes, self.history, self.invariants)
+        scavenges = plan.load.deletions or plan.timed_writers
+        self.scavengers = [Scavenger(node) for node in self.nodes] if scavenges else []
         self.operator = Operator(self.world, plan, self.nodes, self.invariants) if plan.founders else None
         self.faults = Faults(self.world, plan, self.nodes, self.network, self.operator)
         for node in self.nodes:
@@ -165,6 +168,7 @@ class Simulation:
             mock.patch.object(scavenge_module, "STEP_BYTES", STEP_BYTES),
             in_virtual_time(self.plan.seed),
             self.conditional.running(),
+            self.timed.running(),
         ):
             try:
                 self._run()
@@ -415,6 +419,7 @@ class Simulation:
             )
             load.end()
         self._wait("every condition is decided", self.conditional.are_done, SETTLED_SUSPICIONS)
+        self._wait("every timer fires", self.timed.are_done, SETTLED_SUSPICIONS, late=self.plan.duration_us)
         self._wait("all replicas are equal", self._replicas_agree)
         if self.scavengers:
             self._demand_that_data_is_removed()
@@ -608,6 +613,8 @@ class Simulation:
                     raise Violation("indexes are a replay of the log", f"{node.name}/{partition}")
         if self.plan.conditional_writers:
             self.conditional.judge()
+        if self.plan.timed_writers:
+            self.timed.judge()
         complaints = judge(Evidence(self.history, logs, replicas))
         if complaints:
             raise Violation(complaints[0].partition(":")[0], "\n  ".join(complaints[:10]))

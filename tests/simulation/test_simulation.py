@@ -106,6 +106,7 @@ def _trace(seed: int) -> list[str]:
         ("--theme", "absences"),
         ("--theme", "ordered"),
         ("--theme", "conditions"),
+        ("--theme", "timers"),
     ],
 )
 def test_a_schedule_does_not_depend_on_how_python_hashes(options: tuple[str, ...]) -> None:

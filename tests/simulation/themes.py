@@ -299,6 +299,14 @@ def _conditions(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _timers(plan: Plan, random: Random) -> Plan:
+    """Like `_conditions`, with writers whose cancellations race with the firing of their timers. The
+    replicas scavenge, and the leaders' clocks are ahead by up to 50 ms."""
+    plan = _conditions(plan, random)
+    errors_us = tuple(random.randrange(50_000) for _ in range(plan.nodes))
+    return replace(plan, conditional_writers=0, timed_writers=8, wall_errors_us=errors_us)
+
+
 def _restarts(plan: Plan, random: Random) -> Plan:
     """Followers that restart with a long log, of which the leader verifies one entry at a time (rule 5)."""
     plan = _one_group(plan, random)
@@ -602,6 +610,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "node_code": (0, _node_code),
     "node_grouped": (0, _node_grouped),
     "conditions": (0, _conditions),
+    "timers": (0, _timers),
     "slow_disks": (0, _slow_disks),
     "queues": (0, _queues),
     "idle": (0, _idle),
