@@ -481,7 +481,7 @@ def events_of_lines(raw: bytes) -> list[NewEvent]:
 def _event(record: Record) -> NewEvent:
     fields = fields_of(record)
     try:
-        check_keys(fields, ("type", "data"), EVENT_KEYS)
+        check_keys(fields, ("type", "data"), EVENT_KEYS, labels="pass --label, or use `allsource import`")
         if string_in(fields, "encoding", "json") == "json+base64":  # it would skip the validation
             raise InvalidRequest("encoding must be json or base64; json+base64 is only for `import`")
         return event_of(fields, id_in(fields) or new_event_id())

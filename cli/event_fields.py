@@ -57,14 +57,14 @@ def _point_at_syntax_error(text: bytes, what: str, line: int) -> None:
     check_json(text, what, line)
 
 
-def check_keys(fields: Fields, required: Collection[str], allowed: Collection[str]) -> None:
+def check_keys(
+    fields: Fields, required: Collection[str], allowed: Collection[str], **advice_by_key: str
+) -> None:
     """Raise `InvalidRequest` for a key that would be dropped, or that is missing."""
     for key in fields:
         if key not in allowed:
-            raise InvalidRequest(
-                f"unknown key {key[:40]!r}: remove it, or move it into 'data' or 'metadata' (the keys are"
-                f" {', '.join(allowed)})"
-            )
+            advice = advice_by_key.get(key, "remove it, or move it into 'data' or 'metadata'")
+            raise InvalidRequest(f"unknown key {key[:40]!r}: {advice} (the keys are {', '.join(allowed)})")
     for key in required:
         if key not in fields:
             raise InvalidRequest(f"{key!r} is missing")

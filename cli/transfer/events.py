@@ -51,6 +51,10 @@ _NOT_STORED = {
     "tag_number": "the cluster numbers the events of a tag",
 }
 """Keys of an exported event that another program may use for its own data."""
+_LABELS_AS_DATA = (
+    "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
+    " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
+)
 
 _Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
 """By stream, version and id: a hash of the event's content, and its place."""
@@ -71,6 +75,7 @@ class EventReader:
         self._warn = warn
         self._names = names
         self._keep_times = keep_times
+        self._has_reported_labels = False
         self._unreported = dict(_NOT_STORED)
         if keep_times:
             del self._unreported["timestamp"]
@@ -83,11 +88,17 @@ class EventReader:
     def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
         """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
         if self._names is not None and not in_export:
-            fields = self._names.renamed(record, fields)
+            given, fields = fields, self._names.renamed(record, fields)
+            is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
+            if is_unlabelled and not self._has_reported_labels:
+                self._has_reported_labels = True
+                self._warn(f"{record.place}: {_LABELS_AS_DATA}")
         elif "specversion" in fields:
             parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             # A redelivery may have other attributes, such as `traceparent`.
-            return self._once(parsed, hash((parsed.event.type, parsed.event.data)))
+            return self._once(
+                parsed, hash((parsed.event.type, parsed.event.data, frozenset(parsed.labels)))
+            )
         try:
             check_keys(fields, _REQUIRED, _KEYS)
         except InvalidRequest as error:
@@ -266,10 +277,10 @@ _encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_
 
 def _cloud_event(record: Record) -> Stored:
     """The event that `POST /v1/append` stores for this CloudEvent."""
-    ((subject, draft),) = cloud_events(Mode.STRUCTURED, (), record.text, 1)
+    ((subject, draft, labels),) = cloud_events(Mode.STRUCTURED, (), record.text, 1)
     if subject is None:
         raise InvalidRequest("subject: is missing; in a CloudEvent it names the event's stream")
     check_stream_id(subject)
     metadata = draft.metadata.raw if draft.metadata else b""
     event = NewEvent(draft.type, draft.data.raw, metadata, draft.data.encoding, draft.id)
-    return Stored(subject, 0, event, record.place)
+    return Stored(subject, 0, event, record.place, labels=labels)

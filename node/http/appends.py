@@ -178,12 +178,12 @@ def request_of(
     """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`."""
     if stream is not None:
         _check_reserved(stream, parse_expected(draft.streams[0].expected_version), limits)
-        appends = [_append(stream, draft.streams[0], "", limits)]
+        appends = [_append(stream, part, "", limits) for part in draft.streams]
     elif draft.streams or draft.marks:
         appends = [_named_append(part, f"streams[{i}]", limits) for i, part in enumerate(draft.streams)]
     else:
         raise InvalidRequest("streams: must be a list of at least one, unless there are marks")
-    first = draft.streams[0] if stream is not None else None
+    first = draft.streams[0] if stream is not None and len(appends) == 1 else None
     if (
         first
         and first.events

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from allsource import NewEvent
+from allsource import InvalidRequest, NewEvent
+from allsource.cli.basic import events_of_lines
 from allsource.testing.node import MemoryNode
 from tests.support.imports import Commands, cli, event, lines
 
@@ -76,3 +77,20 @@ def test_invalid_labels_stop_the_import_at_their_line(cli, line):
 def test_a_line_that_repeats_an_id_with_other_labels_is_an_error(cli):
     same = {"id": "00000000-0000-4000-8000-000000000001"}
     assert cli.load(lines(event(1, labels=["a"], **same), event(1, labels=["b"], **same)))[0] == 1
+
+
+def test_a_cloud_event_is_imported_with_its_labels(cli):
+    attributes = {"specversion": "1.0", "id": "1", "source": "/s", "type": "T", "subject": "s"}
+    assert cli.load(lines(attributes | {"allsourcelabels": '["a"]'}))[0] == 0
+    assert labels_in(cli) == [["a"]]
+
+
+def test_labels_that_become_data_are_reported(cli):
+    text = lines(*(event(n, labels=["a"], at="2020-01-01T00:00:00Z") for n in (1, 2)))
+    status, printed = cli.load(text, "--time", "at")
+    assert (status, printed.count("'labels'"), labels_in(cli)) == (0, 1, [[], []])
+
+
+def test_append_says_where_the_labels_of_lines_go():
+    with pytest.raises(InvalidRequest, match="--label"):
+        events_of_lines(b'{"type": "T", "data": 1, "labels": ["a"]}')

@@ -30,6 +30,9 @@ SPECVERSION = "1.0"
 REQUIRED = ("specversion", "id", "source", "type")
 TRACE = ("traceparent", "tracestate")
 """The attributes of the distributed tracing extension. They may change with each delivery."""
+LABELS = "allsourcelabels"
+"""The extension attribute for an event's labels. An attribute cannot be a list, so it is the text of a JSON
+array. It is never part of the metadata."""
 NO_DATA = "data"
 """A key that no attribute can have. In metadata, with null, it marks an event without data."""
 

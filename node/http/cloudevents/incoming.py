@@ -16,9 +16,12 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from enum import Enum
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, NamedTuple
 from urllib.parse import unquote_to_bytes
 
+import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from allsource.cluster.protocol.requests import AppendRequest, PartitionPage, ReadPartition
@@ -27,6 +30,7 @@ from allsource.node.http.appends import AppendDraft, Content, EventDraft, Stream
 from allsource.node.http.bodies import UnsupportedBody, in_declared_charset
 from allsource.node.http.cloudevents.attributes import (
     BATCH,
+    LABELS,
     REQUIRED,
     STRUCTURED,
     TRACE,
@@ -38,9 +42,11 @@ from allsource.node.http.cloudevents.attributes import (
 )
 from allsource.node.http.json_bodies import base64_content, json_content
 from allsource.storage.model.append import AppendPart
+from allsource.storage.model.arguments import describe_value
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event
+from allsource.storage.model.labels import labels_of
 
 EFFORT = 2
 """The cost of decoding CloudEvents relative to a native body of the same size. It is 1.4 with seven
@@ -64,10 +70,11 @@ class Mode(Enum):
 
 
 class CloudEventDraft(NamedTuple):
-    """An event and its subject."""
+    """An event, its subject and its own labels."""
 
     subject: str | None
     event: EventDraft
+    labels: tuple[str, ...]
 
 
 class _CloudEvent(rawjson.OpenItem):
@@ -111,22 +118,32 @@ def append_in(
     expected: str | int | None,
     labels: Sequence[str] = (),
 ) -> AppendDraft:
-    """The append to `stream` at the `expected` version, with these `labels`. Without a `stream`, each
-    event's subject names its stream."""
+    """The append to `stream` at the `expected` version, with these `labels` besides each event's own.
+    Without a `stream`, each event's subject names its stream."""
     version = "any" if expected is None else expected
     events = cloud_events(mode, headers, body, events_max, stream)
     if stream is not None:
-        return AppendDraft([StreamDraft(None, version, [draft.event for draft in events], labels)])
-    by_subject: dict[str, list[EventDraft]] = {}
-    for number, (subject, event) in enumerate(events):
-        if subject is None:
+        return AppendDraft(_parts(None, version, events, labels) or [StreamDraft(None, version)])
+    by_subject: dict[str, list[CloudEventDraft]] = {}
+    for number, draft in enumerate(events):
+        if draft.subject is None:
             raise InvalidRequest(
                 f"[{number}].subject: is missing; on this route it names the event's stream"
             )
-        by_subject.setdefault(subject, []).append(event)
+        by_subject.setdefault(draft.subject, []).append(draft)
     return AppendDraft(
-        [StreamDraft(subject, version, drafts, labels) for subject, drafts in by_subject.items()]
+        [part for subject, own in by_subject.items() for part in _parts(subject, version, own, labels)]
     )
+
+
+def _parts(
+    stream: str | None, version: str | int, events: Sequence[CloudEventDraft], labels: Sequence[str]
+) -> list[StreamDraft]:
+    """One part for each run of a stream's events that have the same labels."""
+    return [
+        StreamDraft(stream, "any" if number else version, [draft.event for draft in run], (*own, *labels))
+        for number, (own, run) in enumerate(groupby(events, attrgetter("labels")))
+    ]
 
 
 # -- structured
@@ -150,11 +167,23 @@ def _draft(
     attributes: dict[str, Any], content: Content | None, where: str, stream: str | None
 ) -> CloudEventDraft:
     check_attributes(attributes, where)
+    labels = _labels_in(attributes.pop(LABELS), f"{where}{LABELS}") if LABELS in attributes else ()
     metadata = Content(to_metadata(attributes, where, has_data=content is not None))
     subject = attributes.get("subject")
     id = event_id(stream or subject or "", attributes["source"], attributes["id"])
     event = EventDraft(attributes["type"], content or Content(b"null"), metadata, id)
-    return CloudEventDraft(subject, event)
+    return CloudEventDraft(subject, event, labels)
+
+
+def _labels_in(value: object, where: str) -> tuple[str, ...]:
+    try:
+        return labels_of("it", msgspec.json.decode(str(value), type=list[str]))
+    except msgspec.DecodeError:
+        raise InvalidRequest(
+            f'{where}: must be the text of a JSON array, such as ["door:7"], not {describe_value(value)}'
+        ) from None
+    except InvalidRequest as error:
+        raise type(error)(f"{where}: {error.message}", **error.details) from None
 
 
 # -- binary

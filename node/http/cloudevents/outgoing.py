@@ -2,8 +2,7 @@
 
 An event that arrived as a CloudEvent is returned unchanged. Any other event gets generated attributes, plus
 those entries of its metadata that are valid attributes. An erased event has no data, and the extension
-attribute `erased`. An attribute cannot be a list, so `allsourcelabels` has an event's labels as the text of
-a JSON array.
+attribute `erased`. An event's labels are in `attributes.LABELS`.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from urllib.parse import quote
 from uuid import UUID
 
 from allsource.node.http.cloudevents.attributes import (
+    LABELS,
     SPECVERSION,
     TRACE,
     Attribute,
@@ -68,8 +68,9 @@ def cloud_event(event: Event) -> bytes:
     attributes["type"] = _as_attribute(event.type)
     if event.erased:
         attributes["erased"] = True
+    attributes.pop(LABELS, None)  # an entry of the metadata is no label
     if event.labels:
-        attributes["allsourcelabels"] = json.dumps(event.labels, separators=(",", ":"))
+        attributes[LABELS] = json.dumps(event.labels, separators=(",", ":"))
     head = json.dumps(attributes, separators=(",", ":"), ensure_ascii=False).encode()
     if event.erased or (not has_data and event.data == b"null"):
         return head

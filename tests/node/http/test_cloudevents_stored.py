@@ -147,3 +147,31 @@ def test_structured_data_is_not_labelled_as_text_and_names_become_valid():
 
     assert rendered(EVENT | {"datacontenttype": "text/plain"})["datacontenttype"] == "application/json"
     assert (rendered({})["subject"], rendered({})["type"]) == ("s\ufffd", "T\ufffd")
+
+
+@pytest.mark.parametrize("path", ["/v1/streams/s/events?expected_version=no_stream&", "/v1/append?"])
+async def test_the_attribute_with_labels_gives_each_event_its_labels(node, path):
+    given = [["a,b", 'é "1"'], [], ["c"], ["c"]]
+    events = [
+        EVENT | {"id": str(n), "subject": "s"} | ({"allsourcelabels": json.dumps(own)} if own else {})
+        for n, own in enumerate(given)
+    ]
+    url = f"http://127.0.0.1:{node.settings.nodes[0].http_port}{path}label=all"
+    for status in (201, 200):
+        body, headers = json.dumps(events), {"Content-Type": BATCH}
+        async with aiohttp.request("POST", url, data=body, headers=headers) as answer:
+            assert answer.status == status
+    for invalid in ("a", 1, "[1]", '[""]', '["\\ud83d"]'):
+        status, error = await deliver(
+            node, "structured", "/v1/streams/s/events", {"allsourcelabels": invalid}
+        )
+        assert (status, "allsourcelabels" in error["message"]) == (400, True)
+    async with node.client() as client:
+        stored = [event async for event in client.stream("s")]
+    assert [list(event.labels) for event in stored] == [[*own, "all"] for own in given]
+    assert not any(b"allsourcelabels" in event.metadata for event in stored)
+
+
+def test_metadata_cannot_pose_as_labels():
+    event = Event("s", 1, 0, 1, 1, bytes(16), "T", b"1", b'{"allsourcelabels":"a"}', JSON)
+    assert "allsourcelabels" not in json.loads(cloud_event(event))
