@@ -32,7 +32,7 @@ class StreamAppend(_StreamAppendFields):
     `expected_version`, and sets or cancels its timers.
 
     It unpacks into `stream, events, expected_version`. The other arguments are those of `Client.append`,
-    and are attributes outside the tuple.
+    and are attributes outside the tuple, so `==` ignores them.
     """
 
     labels: Iterable[str] = ()
@@ -57,6 +57,12 @@ class StreamAppend(_StreamAppendFields):
 
     def _replace(self, **changes: Any) -> Self:
         return type(self)(**{**self._asdict(), **vars(self), **changes})
+
+    __replace__ = _replace  # type: ignore[assignment, unused-ignore]  # for `copy.replace`
+
+    def __repr__(self) -> str:
+        options = "".join(f", {name}={value!r}" for name, value in vars(self).items())
+        return f"{super().__repr__()[:-1]}{options})"
 
 
 class AppendedStream(NamedTuple):
@@ -115,6 +121,8 @@ class AppendResult(_AppendResultFields):
         result = super()._replace(**changes)
         result.timestamp_us = timestamp_us
         return result
+
+    __replace__ = _replace  # type: ignore[assignment, unused-ignore]  # for `copy.replace`
 
     @property
     def history(self) -> int:

@@ -14,7 +14,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
-from typing import NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, Never, TypeAlias
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -148,6 +148,12 @@ class TagEventList(list[Event]):
     def events(self) -> list[Event]:
         """The list itself."""
         return self
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name: str) -> Never:
+            hint = "; pass query=, which may be []" if name in TagEventList.__annotations__ else ""
+            raise AttributeError(f"this result of read_tag has no attribute {name!r}{hint}")
 
 
 class FindCursor(NamedTuple):

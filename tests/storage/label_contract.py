@@ -146,7 +146,10 @@ class LabelContract:
         await events.append("a{t}", new(5), labels=["x"])
         page = await events.read_tag("t", query=[Match(["x"])])
         assert (len(page.events), page.last_number) == (1005, 1005)
-        assert len(await events.read_tag("t")) == 1000
+        plain = await events.read_tag("t")
+        assert len(plain) == 1000
+        with pytest.raises(AttributeError, match="query="):
+            _ = plain.last_number
 
     async def test_erase_by_label(self, events: EventStreamRepository) -> None:
         print("seed", seed := Random().getrandbits(32))

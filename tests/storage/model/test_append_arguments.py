@@ -28,8 +28,15 @@ def test_a_stream_append_is_three_fields_and_its_copies_keep_the_rest() -> None:
         copy.copy(append),
         pickle.loads(pickle.dumps(append)),
         append._replace(stream="b"),
+        append.__replace__(stream="b"),  # `copy.replace`
     ):
         assert (list(other.labels), list(other.cancel_timers)) == (["x"], ["t"])
+
+
+def test_the_repr_of_a_stream_append_has_its_options() -> None:
+    plain = "StreamAppend(stream='a', events=[], expected_version=3)"
+    assert repr(StreamAppend("a", [], 3)) == plain
+    assert repr(StreamAppend("a", [], 3, labels=["x"])) == f"{plain[:-1]}, labels=['x'])"
 
 
 def test_a_plain_append_uses_no_optional_field() -> None:
