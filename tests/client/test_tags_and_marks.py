@@ -19,10 +19,12 @@ from allsource.client import (
     NewEvent,
     OutcomeUnknown,
     WrongExpectedTag,
+    paging,
 )
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.storage.model.chunks import PLAIN, ZSTD, unpack_chunk
 from allsource.storage.model.partition import partition_of, partition_of_tag
+from allsource.storage.subscriptions import searches
 from tests.client.fake_node import SECRET, FakeCluster
 from tests.support.refusals import refuse_with, swallow
 from tests.waiting import until
@@ -39,6 +41,21 @@ def sent(cluster: FakeCluster) -> list[AppendRequest]:
 
 
 # -- tags
+
+
+@pytest.mark.parametrize("query", [None, []])
+async def test_a_whole_read_of_a_growing_tag_reports_no_number_beyond_its_events(
+    client: Client, monkeypatch: pytest.MonkeyPatch, query: Any
+) -> None:
+    monkeypatch.setattr(paging, "PAGE_EVENTS", 2)
+    monkeypatch.setattr(searches, "PAGE_EVENTS", 2)
+    await client.append("{t}a", numbered(9))
+    reading = asyncio.create_task(client.read_tag("t", limit=None, query=query))
+    while not reading.done():
+        await client.append("{t}a", numbered(5))
+    page = await reading
+    assert page.last_number >= 9
+    assert [event.tag_number for event in page.events] == list(range(1, page.last_number + 1))
 
 
 async def test_a_tag_counts_the_events_of_all_its_streams(client: Client) -> None:
