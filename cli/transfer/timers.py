@@ -4,7 +4,8 @@ Each run of `export` ends with a line for every timer that was pending after its
 replace those of earlier runs, so `import` sets only the last ones, and only when all events are stored.
 
 A repeated import sets nothing twice. Its appends are retries of the earlier ones, and each also cancels the
-timers that it sets, so that the cluster reports those that have fired since.
+timers that it sets, so that the cluster reports those that have fired since. Each timer has its own append,
+which stays the same when the export grows, unless its stream has more timers than it can remember appends.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from allsource.storage.model.labels import labels_of
 from allsource.storage.model.partition import check_name, check_stream_id, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
+from allsource.storage.model.timer_records import REQUESTS_MAX
 from allsource.storage.model.times import as_microseconds, read_time
 
 # -- export
@@ -188,15 +190,16 @@ class InputTimers:
             timers = self._newest.get(stream, {})
             if outdated := {each for each in self._earlier.get(stream, ()) if each[0] not in timers}:
                 await _cancel(client, stream, outdated)
-            if timers:
+            every = [timer for timer, _ in timers.values()]
+            for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
                 try:
-                    await self._set(client, stream, [timer for timer, _ in timers.values()])
+                    await self._set(client, stream, some)
                 except StreamDeleted:
-                    self.skipped += len(timers)
+                    self.skipped += len(some)
                 except Unavailable:
                     raise
                 except Rejected as error:
-                    raise at_line(next(iter(timers.values()))[1], error) from None
+                    raise at_line(timers[some[0].name][1], error) from None
 
         await for_each(sorted({*self._newest, *self._earlier}), store_stream)
 

@@ -114,6 +114,22 @@ def test_a_timer_that_fires_during_an_export_fires_once_after_the_import(start, 
     assert [each.type for each in target.db.stream("a{t}")] == ["Placed", "Due"]
 
 
+def test_a_continued_import_does_not_bring_back_timers_that_the_cluster_has_removed(start):
+    source, target = start(), start()
+    for stream in "abc":
+        source.db.append(stream, event(), timers=[timer("old", labels=[stream])])
+    source.export()
+    target.load()
+    target.db.erase("a")
+    target.db.erase_by_label(["b"])
+    target.db.append("c", [], cancel_timers=["old"])
+    for stream in "abc":
+        source.db.append(stream, [], timers=[timer("new")])
+    source.export()
+    assert "3 timers set, 3 timers set earlier" in target.load()
+    assert [each[1] for each in pending(target)] == ["new"] * 3
+
+
 def test_an_export_without_its_timer_lines_is_refused(start):
     source, target = start(), start()
     source.db.append("a", event(), timers=[timer("t")])
