@@ -147,8 +147,9 @@ class BackupRestore(Restore):
         if scavenged:
             self.warnings.append(
                 "that time may lie in scavenged history, which lacks old positions of marks and consumer"
-                " groups. They may return to an earlier position. Timers of that time are missing if they"
-                " were superseded and scavenged before the backup copied them"
+                " groups. They may return to an earlier state. So may timers whose later changes were"
+                " scavenged before the backup copied them: one may be missing, or pending although it was"
+                " cancelled"
             )
         if undelete:
             if deleting:

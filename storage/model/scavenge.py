@@ -16,7 +16,8 @@ are four passes, each with its own cursor (`ScavengeProgress`):
    resets stay (`groups.sets_position`).
 4. **Prune timers.** A timer record and its marks are removed once a later record of the stream is older
    than the deduplication window, so that a restore to an earlier point finds them. Clearing removes them
-   at once for a deletion that is meant to remove the data of timers.
+   at once for a deletion that is meant to remove the data of timers. The empty record of a deletion stays
+   as long as the deletion's own record, because a backup may still hold the timers that it cancelled.
 
 An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term, except across
 a fork. Every step is idempotent and stores its progress atomically with its changes, so a crash only
@@ -45,6 +46,7 @@ from allsource.storage.model.entry import (
     Append,
     Entry,
     LocatedPart,
+    Mark,
     NewAppend,
     Part,
     append_with,
@@ -59,7 +61,7 @@ from allsource.storage.model.groups import sets_position
 from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
 from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, TIMER_MARKS, deletions_stream
 from allsource.storage.model.retention_sizes import RetentionLog
-from allsource.storage.model.timer_records import COUNT_MARK, stream_mark, stream_mark_of
+from allsource.storage.model.timer_records import COUNT_MARK, STREAM_MARKS, stream_mark, stream_mark_of
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
@@ -326,6 +328,8 @@ class Scavenge:
             if (is_claim and not mark.name.startswith(TIMER_MARKS))
             or not self._is_superseded(mark.name, entry.index, ordinal)
         )
+        if append.timers and marks and marks[0].name.startswith(DELETION_MARKS):
+            marks = tuple(mark for mark in append.marks if mark in marks or _leaves_no_timers(mark))
         names = {mark.name for mark in marks} if append.timers else ()
         parts, timers = append.parts, tuple(record for record in append.timers if record.mark in names)
         is_record = bool(parts) and parts[0].stream.startswith(DELETIONS)
@@ -385,6 +389,10 @@ def _moved_in(entry: Entry, *, timers: bool) -> list[str]:
         return [record.mark for append in entry.appends for record in append.timers]
     names = [mark.name for append in entry.appends for mark in append.marks]
     return [name for name in names if not name.startswith(DELETION_MARKS) and not stream_mark_of(name)]
+
+
+def _leaves_no_timers(mark: Mark) -> bool:
+    return mark.name.startswith(STREAM_MARKS) and not mark.position
 
 
 def _cleared(entry: Entry, located: LocatedPart, state: DeletionState) -> tuple[Part, list[bytes]]:

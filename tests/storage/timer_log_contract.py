@@ -25,6 +25,7 @@ from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import TIMER_MARKS, partition_of
 from allsource.storage.model.scavenge import Scavenge
 from allsource.storage.model.timed_append import with_timers
+from allsource.storage.model.timer_records import stream_mark
 from allsource.storage.model.timers import Firing, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading import timers as reading
@@ -191,8 +192,12 @@ class TimerLogContract:
                 assert list(log.verify(P)) == []
         writer.scavenge()
         storage.sync()
-        assert len(records_in(writer.entries())) == len(STREAMS), (
-            "only the newest record of each stream stays"
+        newest = {storage.mark(P, stream_mark(stream)).index for stream in STREAMS}
+        newest |= {
+            mark.index for stream in STREAMS if (mark := storage.mark(P, deletions.mark_name(stream)))
+        }
+        assert {entry.index for entry in writer.entries() if records_in([entry])} <= newest, (
+            "only the newest record of each stream stays, and that of its newest deletion"
         )
         assert len(storage.mark_names(P, TIMER_MARKS, "", 999)) <= 2 * len(STREAMS) + 2
 
@@ -207,6 +212,24 @@ class TimerLogContract:
         assert [f"of {stream}".encode() in stored for stream in STREAMS[:2]] == [False, True]
         writer.scavenge()
         assert b"of " not in b"".join(records_in(writer.entries()))
+
+    def test_a_backup_that_copies_scavenged_entries_learns_that_a_deletion_cancelled(self, storage):
+        """An incremental backup holds the earlier entries as they were."""
+        writer, backup = TimerWriter(storage), MemoryStorage(partition_count=PARTITIONS)
+        writer.write(writer.setting(STREAMS[0], "erased", 999, events=1))
+        backup.write([PartitionWrite(P, entries=writer.entries())])
+        writer.delete(STREAMS[0])
+        writer.write(writer.setting(STREAMS[0], "later", 999))
+        writer.scavenge()
+        backup.write([PartitionWrite(P, entries=writer.entries()[1:])])
+        assert listed(backup, TimersAsOf(2)) == {}
+
+    def test_the_labels_count_towards_the_size_of_a_firing(self, storage):
+        writer, limits = TimerWriter(storage), Limits(append_bytes_max=1024, event_bytes_max=1024)
+        timers = [Timer(name, as_datetime(0), NewEvent.json("Due"), [name * 128]) for name in "abcdefgh"]
+        writer.write(AppendRequest((), timers=tuple(timers_of(STREAMS[0], timers))))
+        (due,) = writer.queue.page(writer.last, writer.now_us).due
+        assert 1 < len(check_append(due.firing(writer.now_us, limits), limits)) < 8
 
     def test_timers_are_read_as_of_a_position(self, storage):
         writer, (a, b, c) = TimerWriter(storage), STREAMS[:3]
