@@ -201,7 +201,8 @@ class Timers:
 
     async def _append(self, request: AppendRequest) -> None:
         with suppress(NotFound, EventIdConflict):  # the timers have changed, so another round follows
-            if not (await call(self._submit, request, AppendResult)).duplicate:
+            result = await call(self._submit, request, AppendResult)
+            if result.streams and not result.duplicate:
                 self.fired += len(request.parts)
 
     async def _count(self, partition: int, state: _Partition) -> int:

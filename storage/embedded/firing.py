@@ -77,8 +77,9 @@ class TimerFiring:
                     await self._changed.wait()
 
     async def _round(self) -> int:
-        """Fire what is due. Returns when to look again."""
-        now_us, next_us = self._clock_us(), NEVER
+        """Fire what is due. Returns when to look again. A failure is raised last, so that it does not hold
+        up other streams."""
+        now_us, next_us, failure = self._clock_us(), NEVER, None
         async with aclosing(self._due(now_us)) as pages:
             async for page in pages:
                 firings = [self._append(stream.firing(now_us, _LIMITS)) for stream in page.due]
@@ -87,7 +88,9 @@ class TimerFiring:
                     if isinstance(outcome, BaseException) and not isinstance(
                         outcome, NotFound | EventIdConflict
                     ):
-                        raise outcome
+                        failure = outcome
                 next_us = min(next_us, now_us if page.due else page.next_us)
                 await asyncio.sleep(0)
+        if failure is not None:
+            raise failure
         return next_us

@@ -247,6 +247,7 @@ class LogRepository(EventStreamRepository):
         if append.append.timers:
             self._next_due_us[partition] = 0
             self._firing.wake()
+            self._scavenger.start()  # it removes the records that this one supersedes
         return entry
 
     async def _wait_until_durable(self, partition: int, index: int) -> None:
@@ -270,21 +271,27 @@ class LogRepository(EventStreamRepository):
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
         """A firing is decided on the whole log, so it does no harm that the end may not be durable yet."""
+        damage = None
         for partition in [each for each, next_us in self._next_due_us.items() if next_us <= now_us]:
-            end, queue = self._end(partition), self._queues[partition]
-            self._next_due_us[partition], page = NEVER, QueuePage([], "")
+            queue, page = self._queues[partition], QueuePage([], "")
+            self._next_due_us[partition], next_us = NEVER, 0  # an interrupted round is repeated
             try:
+                end, was_due = self._end(partition), False
                 while end.last_index:
                     page = queue.page(end.last_index, now_us, page.next_after)
+                    was_due = was_due or bool(page.due)
                     yield page
                     if not page.next_after:
                         break
-            except BaseException:  # the round is repeated
-                self._next_due_us[partition] = 0
-                raise
-            self._next_due_us[partition] = min(self._next_due_us[partition], page.next_us)
-            if start_us := queue.start_to_store():
-                await self._fire(AppendRequest((), partition=partition, firing=Firing(start_us)))
+                next_us = 0 if was_due else page.next_us  # a firing may have failed
+                if start_us := queue.start_to_store():
+                    await self._fire(AppendRequest((), partition=partition, firing=Firing(start_us)))
+            except Corrupt as error:  # it must not hold up the other partitions
+                damage = error
+            finally:
+                self._next_due_us[partition] = min(self._next_due_us[partition], next_us)
+        if damage is not None:
+            raise damage
         yield QueuePage([], "", min(self._next_due_us.values(), default=NEVER))
 
     async def _timers(self, stream: str) -> list[PendingTimer]:

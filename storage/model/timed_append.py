@@ -28,9 +28,10 @@ from allsource.storage.model.append import (
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.deletions import INTACT, Deletion
-from allsource.storage.model.entry import NewAppend
+from allsource.storage.model.entry import Append, NewAppend
 from allsource.storage.model.errors import MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
+from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.timer_records import Change, StreamTimers, key_of
 from allsource.storage.model.timers import Firing, SetTimer
 
@@ -45,6 +46,8 @@ def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, no
     if (command := deletion_in(request)) is not None:
         return _deleting(request, command, decision, log)
     if request.firing is not None:
+        if isinstance(decision, DuplicateIds):
+            return _already_stored(request, decision, log)
         return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
     streams = timed_streams(request)
     key = b"" if request.parts else _key_of(request)
@@ -127,6 +130,18 @@ def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: Decisio
     return _decision(timer_records.with_records(new, [Change(before, after)], log), place.index)
 
 
+def _already_stored(request: AppendRequest, duplicate: DuplicateIds, log: DecisionLog) -> Decision:
+    """A pending timer whose event is stored counts as fired, or it would block its stream's timers forever.
+    A caller can append the event of a listed timer, and a restored log can lack the record of a firing."""
+    before, place = log.timers(request.parts[0].stream)
+    ids = [unpack_chunks(part.chunks)[0][0] for part in request.parts]
+    after = timer_records.fired(before, {each for each in ids if log.place_of_append(each) is not None})
+    if isinstance(after, Rejected):  # the firing is a repetition
+        return duplicate
+    nothing = NewAppend(Append(()), ())
+    return _decision(timer_records.with_records(nothing, [Change(before, after)], log), place.index)
+
+
 class DueStream(NamedTuple):
     """A stream whose time in the queue has come. `changed_us` is the timestamp of its timer record."""
 
@@ -140,7 +155,7 @@ class DueStream(NamedTuple):
         labels, after_us, size = [], self.changed_us, 0
         for timer in self.timers.pending[: min(_FIRED_AT_ONCE, limits.append_events_max)]:
             part = AppendPart(self.timers.stream, ANY, pack_chunks([timer.event], compress=False))
-            size += part.size
+            size += part.size + label_bytes([timer.labels])
             if timer.due_us > now_us or (size > limits.append_bytes_max and parts):
                 break
             parts.append(part)

@@ -17,6 +17,7 @@ from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import NewEvent, new_event_id
 from allsource.storage.model.labels import Labels, labels_of
 from allsource.storage.model.packing import Natural
+from allsource.storage.model.part_labels import check_not_erased
 from allsource.storage.model.partition import DOT_SEGMENTS, SYSTEM_PREFIX, check_name
 from allsource.storage.model.times import LAST_US, as_datetime, as_microseconds
 
@@ -139,6 +140,7 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         if len(timer.chunks) != 1 or timer.chunks[0].count != 1:
             raise InvalidRequest(f"timer {timer.name!r} must have exactly one event")
         check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
+        check_not_erased([(timer.stream, 0, timer.chunks)], [timer.labels])  # its firing would be rejected
         _check_due(timer.name, timer.due_us)
 
 

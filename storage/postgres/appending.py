@@ -98,12 +98,14 @@ class _Log:
     match: Matched | Unfinished | None = None
     """The result of a step of the condition's search."""
     timer_records: dict[str, tuple[StreamTimers, Place]] = field(default_factory=dict)
+    unused_ids: set[bytes] = field(default_factory=set)
+    """The ids to which `known` does not apply. Only a firing needs to tell them apart."""
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         return self.timer_records.get(stream) or (StreamTimers(stream), NOWHERE)
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
-        return self.known
+        return None if first_event_id in self.unused_ids else self.known
 
     def has_expired(self, place: Place) -> bool:
         return False  # `Appending` forgets an expired append, and decides again
@@ -273,6 +275,9 @@ class Appending:
             command is None or await timers.may_exist(connection, command)
         ):
             log.timer_records.update(await timers.records_of(connection.fetch, timed_streams(self.request)))
+        for each in ids if known is not None and self.request.firing is not None else ():
+            if (await connection.fetchrow(_LOOK, self.partition, [], [each], [], []))[3] is None:
+                log.unused_ids.add(each.bytes)
         return log, position, timestamp_us
 
     async def _write(self, connection: Any, new: NewAppend, position: int, timestamp_us: int) -> None:

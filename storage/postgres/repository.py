@@ -147,7 +147,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
         self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
         self._founding: Lineage = ()
         self._has_label_tables = False
-        self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
 
     async def __aenter__(self) -> Self:
@@ -161,7 +160,6 @@ class PostgresEventStreamRepository(EventStreamRepository):
             may_fire = await connection.fetchval(f"SELECT {timers.MAY_FIRE}")
             self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._founding = await repository_lineage(connection)
-            self._has_label_tables = await connection.fetchval(f"SELECT {HAS_LABEL_TABLES}")
             self._may_lag = await connection.fetchval("SELECT pg_is_in_recovery()")
 
         await self._pool.open(open_schema)

@@ -6,6 +6,7 @@ Each test has streams of its own, so the tests can share a store.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
@@ -14,6 +15,7 @@ import pytest
 
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import (
+    EventIdConflict,
     InvalidRequest,
     MarkRefused,
     NotFound,
@@ -99,6 +101,15 @@ class TimerContract:
         assert [each.json() for each in fired] == ["first", "second", "third", None, None]
         assert len({each.id for each in fired}) == 5
         assert min(each.timestamp_us for each in fired) > result.timestamp_us > as_microseconds(past)
+
+    async def test_a_timer_whose_event_is_already_stored_has_fired(self, api: Any, order: str) -> None:
+        await api.append(order, [], timers=[timer(name, 10 * SOON) for name in "abc"])
+        for pending in (await api.timers(order))[1:2]:  # on a busy machine they may have fired
+            with suppress(EventIdConflict):
+                await api.append(order, pending.event)
+        assert sorted(each.json() for each in await after_firing(api, order)) == ["a", "b", "c"]
+        with pytest.raises(TimerFired):
+            await api.append(order, [], cancel_timers=["b"])
 
     async def test_a_cancelled_timer_does_not_fire(self, api: Any, order: str) -> None:
         await api.append(order, event(), timers=[timer("payment"), timer("other")])
@@ -213,6 +224,13 @@ class TimerContract:
             )
         assert len(await api.timers(order)) == TIMERS_MAX
         await api.delete(order)
+
+    async def test_a_timer_that_could_never_fire_is_rejected(self, api: Any, order: str) -> None:
+        await api.append(order, event())
+        await api.erase(order)
+        copy = NewEvent.again((await stored(api, order))[0])
+        with pytest.raises(InvalidRequest):  # the copy of an erased event cannot have labels
+            await api.append(order, [], timers=[Timer("a", NEVER, copy, ["ada"])])
 
     async def test_a_cancellation_that_races_with_the_firing_has_one_outcome(
         self, api: Any, order: str

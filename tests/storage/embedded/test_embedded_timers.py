@@ -9,9 +9,15 @@ from random import Random
 import pytest
 
 from allsource import NewEvent, Timer, open_repository
+from allsource.storage.embedded import scavenging
+from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import BINARY
+from allsource.storage.model.partition import partition_of
+from allsource.storage.repository import InMemoryEventStreamRepository
 from tests.storage.repository_backend import Clock
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
+from tests.storage.timer_log_contract import records_in
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.long
 
@@ -49,3 +55,39 @@ async def test_no_file_holds_the_timers_of_a_removed_stream(tmp_path, operation)
         await getattr(events, operation)(["ada"] if operation == "erase_by_label" else "a{1}")
         await events.scavenge()
         assert stored() == [False, False, False, True]
+
+
+@pytest.mark.parametrize("lookup", ["mark_names", "place_of_append"])
+async def test_a_corrupt_partition_does_not_hold_up_the_timers_of_others(monkeypatch, caplog, lookup):
+    monkeypatch.setattr("allsource.storage.embedded.firing.AFTER_FAILURE_S", 0.01)
+    damaged, intact = sorted("ab", key=partition_of)
+    clock, events = Clock(), open_repository("memory://")
+    events._clock_us = clock
+    async with events:
+        for stream in (damaged, intact):
+            await events.append(stream, [], timers=[timer("t", timedelta(milliseconds=10))])
+        original = getattr(events._storage, lookup)
+
+        def failing(partition, *arguments):
+            if partition == partition_of(damaged):
+                raise Corrupt("a damaged index")
+            return original(partition, *arguments)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(type(events._storage), lookup, staticmethod(failing))
+            clock.now += timedelta(hours=1)
+            assert len(await after_firing(events, intact)) == 1
+            assert await names(events, damaged) == ["t"]
+        assert len(await after_firing(events, damaged)) == 1
+    assert "a damaged index" in caplog.text
+
+
+async def test_superseded_timer_records_are_removed_in_the_background(monkeypatch):
+    monkeypatch.setattr(scavenging, "INTERVAL_S", 0.01)
+    async with InMemoryEventStreamRepository(deduplication_window_s=0) as events:
+        for name in "abc":
+            await events.append("a", [], timers=[timer(name)])
+        async with asyncio.timeout(DEADLINE_S):
+            while len(records_in(events._storage.entries(partition_of("a"), 1, 99, 1 << 20))) > 1:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert await names(events, "a") == ["a", "b", "c"]
