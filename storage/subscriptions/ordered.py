@@ -188,6 +188,7 @@ class OrderedSubscription(Subscription):
         merge = OrderedMerge(firsts, page=self._page, bytes_max=self.held_bytes_max)
         self._reader = OrderedReader(merge, self._read, self._poll if self._follows else None, self._report)
         self._unread = set(firsts)
+        self._changed.set()
 
     async def _stop(self) -> None:
         reader, self._reader, self._begun_delivery = self._reader, None, None
@@ -225,11 +226,14 @@ class OrderedSubscription(Subscription):
         return self._begun_delivery
 
     async def _next_delivery(self) -> Delivery:
+        if self._reader is None:
+            raise InvalidRequest("this subscription is not open: iterate over it within its `async with`")
         while True:
-            if (reader := self._reader) is None:
-                raise InvalidRequest(
-                    "this subscription is not open: iterate over it within its `async with`"
-                )
+            while (reader := self._reader) is None:  # another task has paused or closed it
+                if self.is_closed:
+                    raise InvalidRequest("this subscription was closed")
+                self._changed.clear()
+                await self._changed.wait()
             try:
                 delivery = await reader.peek()
             except _StartOver:
@@ -240,6 +244,9 @@ class OrderedSubscription(Subscription):
             except HistoryChanged as changed:
                 await self._add_cursor(changed)
                 raise
+            except InvalidRequest:
+                if self._reader is reader:
+                    raise
             else:
                 break
         if delivery.deleted and self._raises_on_deleted and delivery is not self._reported_delivery:

@@ -214,6 +214,8 @@ class Subscription:
         self._failure: Exception | None = None
         self.is_closed = False
         """Whether `close` was called, or the `async with` has ended."""
+        self._stops = 0
+        """How often it was paused or closed. That ends the delivery in progress."""
         self.on_waiting: Callable[[tuple[int, ...]], None] | None = None
         """Receives `waiting_for` whenever that changes, in place of the log."""
         self.trouble: AllsourceError | None = None
@@ -252,11 +254,13 @@ class Subscription:
         """Stop fetching, and end the iteration, even if it waits in another task. `cursor` stays valid.
         It is safe to call twice."""
         self.is_closed = True
+        self._stops += 1
         self._changed.set()
         await self._stop()
 
     async def pause(self) -> None:
         """Stop fetching until `resume`, and discard the buffered events."""
+        self._stops += 1
         await self._stop()
         self._ready.clear()
         self._begun = None
@@ -287,12 +291,14 @@ class Subscription:
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
         while delivery := await self.next_delivery():
+            stops = self._stops
             for event in delivery.events:
-                if self.is_closed:
-                    return
+                if self._stops != stops:
+                    break
                 self.passed_event(event)
                 yield event
-            self.passed_all(delivery)
+            else:
+                self.passed_all(delivery)
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""

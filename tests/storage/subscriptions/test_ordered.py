@@ -14,6 +14,7 @@ from allsource.storage.model.history import CONTINUED, Fork, current_history
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 from allsource.storage.subscriptions import ordered
 from allsource.storage.subscriptions.ordered import OrderedSubscription
+from allsource.storage.subscriptions.subscription import Subscription
 from tests.storage.ordering_contract import numbers_in, take
 from tests.waiting import until
 
@@ -192,3 +193,31 @@ async def test_a_timeout_loses_no_event_and_closing_ends_a_waiting_iteration(sto
         await until(lambda: store.polls >= 3)
     assert await rest is None
     await until(lambda: asyncio.all_tasks() <= tasks)
+
+
+@pytest.mark.parametrize("kind", [Subscription, OrderedSubscription])
+async def test_a_pause_within_an_iteration_repeats_no_event(store, kind) -> None:
+    store.append(0, 1, 2, 3, 4)
+    async with kind(store, Selection()) as subscription:
+        events = aiter(subscription)
+        read = [await anext(events) for _ in range(2)]
+        await subscription.pause()
+        subscription.resume()
+        await asyncio.sleep(0)  # the fetching starts
+        store.append(0, 5)
+        read += [await anext(events) for _ in range(3)]
+    assert numbers_in(read) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("resumes", [True, False])
+async def test_an_iteration_in_another_task_waits_through_a_pause(store, resumes) -> None:
+    async with store.subscribe() as subscription:
+        reading = asyncio.ensure_future(anext(aiter(subscription), None))
+        await until(lambda: store.polls)
+        await subscription.pause()
+        store.append(1, 7)
+        if resumes:
+            subscription.resume()
+        else:
+            await subscription.close()
+        assert await reading == (store.logs[1][0] if resumes else None)
