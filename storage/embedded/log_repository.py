@@ -441,6 +441,7 @@ class LogRepository(EventStreamRepository):
         state, index = state_at(self._storage, partition, stream)
         await self._wait_until_durable(partition, max(head.index, index))
         state.check_readable(stream, head.version)
+        self._advance(head.updated_us, partition)
         info = StreamInfo(stream, partition, head.version, head.created_us, head.updated_us)
         return state.described(info)
 

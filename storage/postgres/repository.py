@@ -372,7 +372,9 @@ class PostgresEventStreamRepository(EventStreamRepository):
         if not rows:
             raise NotFound(f"there is no stream {stream!r}", stream=stream)
         state_in(rows[0]["state"]).check_readable(stream, rows[0]["current_version"])
-        return _info(rows[0])
+        info = _info(rows[0])
+        self._advance(info.updated_us, info.partition)
+        return info
 
     async def verify_gapless(self, entity_id: str) -> bool:
         """Counts the stream's rows, like the SQL function `verify_stream_gapless`; raises `NotFound`."""

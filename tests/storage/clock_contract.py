@@ -31,6 +31,8 @@ async def read(events: EventStreamRepository, how: str) -> None:
             await anext(aiter(subscription))
     elif how == "scan":
         assert [event async for event in events.scan()]
+    elif how == "stream_info":
+        await events.stream_info(STREAMS[0])
     elif how == "read_tag":
         await events.read_tag("one")
     else:
@@ -64,7 +66,7 @@ class ClockContract:
             again = await events.append("a", sent)
             assert (again.duplicate, again.timestamp_us) == (True, first.timestamp_us)
 
-    @pytest.mark.parametrize("how", ["read_stream", "read_tag", "scan", "subscribe"])
+    @pytest.mark.parametrize("how", ["read_stream", "read_tag", "scan", "subscribe", "stream_info"])
     async def test_an_append_is_later_than_what_its_repository_has_read(
         self, backend: RepositoryBackend, how: str
     ) -> None:
