@@ -53,7 +53,9 @@ def too_far_ahead(partition: int, after_us: int, now_us: int, patience_us: int =
 def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
     """The append, to be dated later than `after_us`. One that imports its own time is exempt. So are marks
     alone, because a consumer retries them, and would hide a `TimestampAhead` from its handler."""
-    is_exempt = request.timestamp_us is not None or (request.marks and not request.parts)
+    is_exempt = request.timestamp_us is not None or (
+        request.marks and not (request.parts or request.timers)
+    )
     if is_exempt or after_us <= request.after_us:
         return request
     fields = list(request)  # three times as fast as `_replace`

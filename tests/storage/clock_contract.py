@@ -9,7 +9,9 @@ import pytest
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.clock import AHEAD_MAX_US
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TimestampAhead
+from allsource.storage.model.timers import Timer
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.repository import EventStreamRepository
 from tests.storage.repository_backend import BEGIN, Clock, RepositoryBackend, new
@@ -95,6 +97,15 @@ class ClockContract:
             for wrong in (None, 5, "now", tuple(event), event._replace(timestamp_us=2**63)):
                 with pytest.raises(InvalidRequest):
                     events.observe(wrong)
+
+    async def test_a_timer_that_is_set_with_marks_is_later_than_what_was_observed(
+        self, backend: RepositoryBackend
+    ) -> None:
+        clock, timer = Clock(), Timer("t", timedelta(days=1), new()[0])
+        async with backend.make(clock=clock) as events:
+            events.observe(result_at(clock() + SECOND_US))
+            result = await events.append("a", [], timers=[timer], marks=[Mark("m", 1, 1)])
+            assert result.timestamp_us > clock() + SECOND_US
 
     async def test_an_observation_far_ahead_fails_one_append_and_dates_nothing(
         self, backend: RepositoryBackend
