@@ -51,12 +51,11 @@ def too_far_ahead(partition: int, after_us: int, now_us: int, patience_us: int =
 
 
 def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
-    """The append, to be dated later than `after_us`. One that imports its own time is exempt. So are marks
-    alone, because a consumer retries them, and would hide a `TimestampAhead` from its handler."""
-    is_exempt = request.timestamp_us is not None or (
-        request.marks and not (request.parts or request.timers)
-    )
-    if is_exempt or after_us <= request.after_us:
+    """The append, to be dated later than `after_us`. One that imports its own time is exempt.
+
+    Marks are not: `restore --until` must not keep a group's position without its handler's output.
+    """
+    if request.timestamp_us is not None or after_us <= request.after_us:
         return request
     fields = list(request)  # three times as fast as `_replace`
     fields[_AFTER_AT] = after_us
@@ -64,9 +63,11 @@ def with_after(request: AppendRequest, after_us: int) -> AppendRequest:
 
 
 def is_administrative(request: AppendRequest) -> bool:
-    """Whether the append is a deletion, or another record in a system stream. No wrong clock may block one,
-    so after `TimestampAhead` it is sent again without `after_us`."""
-    return bool(request.parts) and request.parts[0].stream.startswith(SYSTEM_PREFIX)
+    """Whether the append only moves marks, or is a record in a system stream, such as a deletion. No wrong
+    clock may block one, so after `TimestampAhead` it is sent again without `after_us`."""
+    if request.parts:
+        return request.parts[0].stream.startswith(SYSTEM_PREFIX)
+    return bool(request.marks) and not request.timers
 
 
 def newest_timestamp(result: object) -> int:

@@ -94,6 +94,8 @@ class ClockContract:
             events.observe(result_at(clock() + 2 * SECOND_US))
             events.observe(event)
             assert (await events.delete("a")).timestamp_us == clock() + 2 * SECOND_US + 1
+            events.observe(result_at(clock() + 3 * SECOND_US))
+            assert (await events.move_marks(0, [("m", 1, 1)])).timestamp_us == clock() + 3 * SECOND_US + 1
             for wrong in (None, 5, "now", tuple(event), event._replace(timestamp_us=2**63)):
                 with pytest.raises(InvalidRequest):
                     events.observe(wrong)
@@ -119,7 +121,7 @@ class ClockContract:
                 assert (await events.append("a", new())).timestamp_us < clock() + 10
             assert len(await events.read_stream("a")) == 3
 
-    async def test_no_timestamp_blocks_a_deletion(
+    async def test_no_timestamp_blocks_a_deletion_or_a_mark(
         self, backend: RepositoryBackend, caplog: pytest.LogCaptureFixture
     ) -> None:
         clock = Clock()
@@ -127,9 +129,11 @@ class ClockContract:
             await events.append("a", new())
             events.observe(result_at(clock() + 3600 * SECOND_US))
             assert (await events.erase("a")).timestamp_us < clock() + 10
+            events.observe(result_at(clock() + 3600 * SECOND_US))
+            assert (await events.move_marks(0, [("m", 1, 1)])).timestamp_us < clock() + 10
         assert [record.levelname for record in caplog.records if record.name == "allsource.clock"] == [
             "WARNING"
-        ]
+        ] * 2
 
     async def test_repeated_observations_do_not_move_the_limit(self, backend: RepositoryBackend) -> None:
         clock = Clock()
