@@ -24,6 +24,7 @@ nav:
       - Limits: limits.md
       - Performance: performance.md
   - Guides:
+      - Build an application: guides/applications.md
       - Append events: guides/appending.md
       - Append and scan in bulk: guides/bulk.md
       - Read events: guides/reading.md

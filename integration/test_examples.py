@@ -76,6 +76,34 @@ async def test_a_client_continues_when_a_node_dies(clusters: Clusters) -> None:
     assert said.endswith("all of them are there, in order, once\n")
 
 
+async def test_the_booking_service_continues_when_a_node_dies(clusters: Clusters, tmp_path: Path) -> None:
+    """`tests/test_applications_page.py` runs the service's own tests."""
+    cluster = await clusters.start(3)
+    (port,) = free_ports(1)
+    program = [sys.executable, EXAMPLES / "booking" / "app.py", *cluster.addresses]
+    process = await start(program, PORT=str(port), DATABASE_FILE=str(tmp_path / "booking.db"))
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(PATIENCE_S), aiohttp.ClientSession(f"http://127.0.0.1:{port}") as http:
+            while b"running on" not in (line := await process.stdout.readline()):
+                assert line, "the service has exited"
+
+            async def create(path: str, **body: object) -> str:
+                return (await (await http.post(path, json=body, raise_for_status=True)).json())["id"]
+
+            customer = await create("/customers", email="a@example.org", name="a")
+            bookings = f"/shows/{await create('/shows', title='Show', seats=1)}/bookings"
+            cluster.kill("n2")
+            await create(bookings, seat=1, customer=customer)
+            while not (rows := await (await http.get(bookings)).json()):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            assert rows == [{"seat": 1, "status": "reserved", "name": "a"}]
+    finally:
+        process.terminate()
+        said, _ = await process.communicate()
+    assert b"Application shutdown complete" in said, said.decode()
+
+
 async def test_a_live_page_is_served(clusters: Clusters) -> None:
     """`test_live_page.py` tests the page in a browser."""
     cluster = await clusters.start(1)

@@ -1,4 +1,4 @@
-"""The guides to typed events, testing and tracing: their programs run, and print what is shown."""
+"""The guides to applications, typed events, testing and tracing: their programs run as shown."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import ast
 import os
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 
-from tests.examples import fenced, page
+from tests.examples import README, fenced, page
 
 pytestmark = pytest.mark.process
 
+BOOKING = README.parent / "examples" / "booking"
 PAGE = "".join(page(f"guides/{name}") for name in ("typed-events", "testing", "tracing"))
 
 
@@ -43,3 +45,17 @@ def test_the_shop_prints_the_documented_output(project: Path) -> None:
 
 def test_the_tests_of_the_page_pass(project: Path) -> None:
     assert "2 passed" in run(project, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin")
+
+
+def test_the_recipes_are_code_of_the_booking_service() -> None:
+    source = "".join(path.read_text() for path in BOOKING.glob("*.py"))
+    recipes = fenced(page("guides/applications"), "python")
+    assert recipes
+    for recipe in recipes:
+        assert any(textwrap.indent(recipe, " " * depth) in source for depth in (4, 8, 12)), recipe
+
+
+def test_the_tests_of_the_booking_service_pass() -> None:
+    assert "5 passed" in run(
+        BOOKING, "-m", "pytest", "-p", "pytest_asyncio.plugin", "-p", "no:cacheprovider"
+    )

@@ -105,7 +105,7 @@ def test_examples_import_only_the_documented_modules() -> None:
     table = page("reference/python").partition("| import from |")[2].partition("\n\n")[0]
     public = set(re.findall(r"`(allsource[\w.]*)`", table))
     programs = [block for path in (README, *MANUAL) for block in fenced(path.read_text(), "python")]
-    programs += [path.read_text() for path in (ROOT / "examples").glob("*.py")]
+    programs += [path.read_text() for path in (ROOT / "examples").rglob("*.py")]
     imported = {
         node.module
         for program in programs
