@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import describe_value, is_async
@@ -39,11 +39,11 @@ async def append(
     fail_if: Condition | None = None,
 ) -> AppendResult:
     """Append to one or more streams atomically."""
+    options: dict[str, Any] = {} if fail_if is None else {"fail_if": fail_if}  # a subclass may lack it
     if len(parts) == 1:  # so that `telemetry` sees the stream
-        return await base.append(
-            *parts[0], expected_tag=expected_tag, marks=marks, fail_if=fail_if, **vars(parts[0])
-        )
-    return await base.append_many(parts, expected_tag=expected_tag, marks=marks, fail_if=fail_if)
+        options.update(vars(parts[0]))
+        return await base.append(*parts[0], expected_tag=expected_tag, marks=marks, **options)
+    return await base.append_many(parts, expected_tag=expected_tag, marks=marks, **options)
 
 
 async def pages(
