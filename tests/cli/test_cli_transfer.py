@@ -188,7 +188,7 @@ async def test_an_export_resumes_only_with_its_original_options(
     file = tmp_path / "some.jsonl"
     await append(target, 0, 10)
     assert await exported(target, file, type=("T1",)) == 5
-    with pytest.raises(InvalidRequest, match=r"--type \['T1'\], but this command has no options"):
+    with pytest.raises(InvalidRequest, match=r"--type T1, but this command has no options"):
         await exported(target, file)
     with pytest.raises(InvalidRequest, match="another cluster"):
         await exported(other, file, type=("T1",))

@@ -66,6 +66,7 @@ TAGGED = [("{t}a", GOOD, "any")]
 NO_NAME = ["", " a", "a\n", "a" * 129, "\ud800", *NO_TEXT]
 NO_STREAM = NO_NAME
 NO_LABELS = [[], None, "a", 5, list(map(str, range(33))), *([name] for name in NO_NAME)]
+NO_PREFIX = [[], ["a", 5], *(value for value in NO_BEGINNING if value != ["x"])]
 SOON = timedelta(0)
 NO_TIMERS = [
     "t",
@@ -240,7 +241,7 @@ WRONG = {
     "read_partition backward": Wrong(
         lambda c, v: c.read_partition(11, backward=v), "backward", [0, 1, None, "no"]
     ),
-    "read_partition prefix": Wrong(lambda c, v: c.read_partition(11, prefix=v), "prefix", NO_BEGINNING),
+    "read_partition prefix": Wrong(lambda c, v: c.read_partition(11, prefix=v), "prefix", NO_PREFIX),
     "read_partition types": Wrong(lambda c, v: c.read_partition(11, types=v), "type", NO_TYPES),
     "read_partition not_types": Wrong(lambda c, v: c.read_partition(11, not_types=v), "type", NO_TYPES),
     "read_partition since": Wrong(lambda c, v: c.read_partition(11, since=v), "time", NO_TIME),
@@ -253,7 +254,7 @@ WRONG = {
         lambda c, v: c.read_partition(11, timeout_s=v), "timeout_s", NO_TIMEOUT
     ),
     "scan partitions": Wrong(lambda c, v: c.scan(v), "partition", [5, "12", [-1], ["1"], [True], [32]]),
-    "scan prefix": Wrong(lambda c, v: c.scan(prefix=v), "prefix", NO_BEGINNING),
+    "scan prefix": Wrong(lambda c, v: c.scan(prefix=v), "prefix", NO_PREFIX),
     "scan types": Wrong(lambda c, v: c.scan(types=v), "type", NO_TYPES),
     "scan not_types": Wrong(lambda c, v: c.scan(not_types=v), "type", NO_TYPES),
     "scan since": Wrong(lambda c, v: c.scan(since=v), "time", NO_TIME),
@@ -370,6 +371,11 @@ WRONG = {
     "set_retention policies": Wrong(lambda c, v: c.set_retention(v), "polic", [None, 5, "a", [5]]),
     "set_retention replacing": Wrong(lambda c, v: c.set_retention([], replacing=v), "polic", [5, "a", [5]]),
     "set_retention timeout": Wrong(lambda c, v: c.set_retention([], timeout_s=v), "timeout_s", NO_TIMEOUT),
+    "append labels": Wrong(lambda c, v: c.append("s", GOOD, labels=v), "label", NO_LABELS[2:]),
+    "append fail_if": Wrong(lambda c, v: c.append("{t}a", GOOD, fail_if=v), "fail_if", [5, "a", [], {}]),
+    "append_many fail_if": Wrong(lambda c, v: c.append_many(TAGGED, fail_if=v), "fail_if", [5, "a", []]),
+    "observe event": Wrong(lambda c, v: c.observe(v), "observe", [None, 5, GOOD]),
+    "consumer ordered": Wrong(lambda c, v: c.consumer("g", ordered=v), "ordered", [None, "yes", 1]),
     "append timers": Wrong(lambda c, v: c.append("s", GOOD, timers=v), "timer", NO_TIMERS),
     "append cancel_timers": Wrong(
         lambda c, v: c.append("s", GOOD, cancel_timers=v), "timer", ["t", 5, *([v] for v in NO_NAME)]
