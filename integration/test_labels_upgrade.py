@@ -53,5 +53,5 @@ async def test_labels_wait_for_the_last_upgrade_and_then_exclude_the_release(clu
     for stream in STREAMS:
         _, page = await ask(cluster, "n3", f"/v1/streams/{stream}/events?consistency=local")
         assert [event.get("labels") for event in page["events"]] == [None, [LABEL]]
-    assert (await ask(cluster, "n3", "/v1/cluster"))[1]["has_labels"]
+    assert (await ask(cluster, "n3", "/v1/cluster"))[1]["has_format_4"]
     assert not [node for node in cluster.ids if LABEL in cluster.log(node)]

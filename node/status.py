@@ -208,7 +208,7 @@ class NodeStatus:
             replication_factor=newest.replication_factor,
             map_version=newest.version,
             has_deletions=self._storage.has_deletions,
-            has_labels=self._storage.has_labels,
+            has_format_4=self._storage.has_format_4,
             stored_bytes=self._stored_bytes(),
             nodes=tuple(map(self._node, newest.members)),
             partitions=tuple(self._partition(newest, p) for p in range(newest.partitions)),

@@ -141,8 +141,8 @@ class Storage(Protocol):
         ...
 
     @property
-    def has_labels(self) -> bool:
-        """Likewise for log format 4 (`Entry.has_labels`)."""
+    def has_format_4(self) -> bool:
+        """Likewise for log format 4 (`Entry.has_format_4`)."""
         ...
 
     @property

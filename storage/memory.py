@@ -67,7 +67,7 @@ class MemoryStorage:
     ) -> None:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
-        self.has_deletions = self.has_labels = False
+        self.has_deletions = self.has_format_4 = False
         self._logs = [_MemoryLog(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: deque[list[_Undo]] = deque()
@@ -92,7 +92,7 @@ class MemoryStorage:
             )
             for entry in write.entries:
                 self.has_deletions |= entry.needs_deletions
-                self.has_labels |= entry.has_labels
+                self.has_format_4 |= entry.has_format_4
         self._unsynced.append(undo)
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:

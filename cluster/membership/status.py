@@ -154,7 +154,9 @@ class ClusterView(Status, frozen=True, kw_only=True):
     replication_factor: int = 0
     map_version: int = 0
     has_deletions: Annotated[bool, Meta(description="Whether this node's store has had deletions.")] = False
-    has_labels: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")] = False
+    has_format_4: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")] = (
+        False
+    )
     stored_bytes: _Count = 0
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]

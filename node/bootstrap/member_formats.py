@@ -71,7 +71,7 @@ class MemberFormats:
         )
 
     def _stored_format(self) -> int:
-        return _format_with(deletions=self._store.has_deletions, labels=self._store.has_labels)
+        return _format_with(deletions=self._store.has_deletions, labels=self._store.has_format_4)
 
     def format_of(self, node: str) -> int | None:
         """The newest log format that a member read at its last known start, or None if that is unknown."""
@@ -139,7 +139,7 @@ class MemberFormats:
             view = await pending.future
             status = view.value if isinstance(view, ClusterView) else {}
             return _format_with(
-                deletions=status.get("has_deletions") is True, labels=status.get("has_labels") is True
+                deletions=status.get("has_deletions") is True, labels=status.get("has_format_4") is True
             )
 
         needed = self._stored_format()

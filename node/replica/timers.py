@@ -107,7 +107,7 @@ class Timers:
 
     def poll(self) -> None:
         """Start the rounds and counts that are due."""
-        if not self._storage.has_labels:
+        if not self._storage.has_format_4:
             return
         now_us = self._earliest_us()
         for partition in range(self._storage.partition_count):

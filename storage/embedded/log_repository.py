@@ -166,8 +166,8 @@ class LogRepository(EventStreamRepository):
         )
         self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
         self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
-        self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_labels else {}
-        self._firing.open(is_needed=storage.has_labels)
+        self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}
+        self._firing.open(is_needed=storage.has_format_4)
         return self
 
     async def __aexit__(

@@ -112,7 +112,7 @@ def marked(source: Format, incarnation: int) -> Format:
         source.created,
         mark,
         has_deletions=source.has_deletions,
-        has_labels=source.has_labels,
+        has_format_4=source.has_format_4,
     )
 
 

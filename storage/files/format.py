@@ -68,7 +68,7 @@ class Format:
     """Stored as part of the `format` field."""
     has_deletions: bool = False
     """Also part of the `format` field, so that older releases refuse the store."""
-    has_labels: bool = False
+    has_format_4: bool = False
     """Likewise."""
 
     @property
@@ -83,7 +83,7 @@ class Format:
         value = {**asdict(self), "format": _PLAIN if self.checkpoint is None else _CHECKPOINT}
         if value.pop("has_deletions"):
             value["format"] += _WITH_DELETIONS
-        if value.pop("has_labels"):
+        if value.pop("has_format_4"):
             value["format"] += _WITH_LABELS
         if value.pop("layout") is Layout.SWITCHING:
             value["format"] = _SWITCHING
@@ -114,8 +114,8 @@ def read_format(directory: Path) -> Format | None:
             found=version,
             supported=FORMAT_VERSION,
         )
-    has_labels = _CHECKPOINT + _WITH_DELETIONS < version <= FORMAT_VERSION
-    if has_labels:
+    has_format_4 = _CHECKPOINT + _WITH_DELETIONS < version <= FORMAT_VERSION
+    if has_format_4:
         version -= _WITH_LABELS
     has_deletions = _CHECKPOINT < version <= FORMAT_VERSION
     if has_deletions:
@@ -128,7 +128,7 @@ def read_format(directory: Path) -> Format | None:
             value["checkpoint"] = CheckpointMark(**value["checkpoint"])
         elif "checkpoint" in value:
             raise TypeError(f"format {version} has no checkpoints")
-        return Format(**value, layout=layout, has_deletions=has_deletions, has_labels=has_labels)
+        return Format(**value, layout=layout, has_deletions=has_deletions, has_format_4=has_format_4)
     except (TypeError, KeyError) as error:
         raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error
 

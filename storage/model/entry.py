@@ -308,7 +308,7 @@ class Entry(NativeStruct, eq=False, gc=False):
         return _needs_deletions(self.record)
 
     @property
-    def has_labels(self) -> bool:
+    def has_format_4(self) -> bool:
         """Whether it has labels or timer records, so that only a version with format 4 can read it."""
         return self.record[_FORMAT_AT] == FORMAT_WITH_LABELS
 
@@ -439,7 +439,7 @@ def make_entry(
 ) -> Entry:
     """Build an entry and its record. `payload` is for kinds other than EVENTS. `rewritten` allows hollow
     parts."""
-    count, flags, has_labels = 0, 0, False
+    count, flags, has_format_4 = 0, 0, False
     form = FORMAT_WITH_DELETIONS if rewritten else FORMAT
     heads: tuple[Append, ...] = ()
     chunks: list[bytes] = []
@@ -450,14 +450,14 @@ def make_entry(
             for part in new.append.parts:
                 count += part.count
                 if type(part) is LabelledPart:
-                    has_labels = True
+                    has_format_4 = True
             if new.append.marks:
                 if type(new.append) is TimedAppend:
-                    form, has_labels = FORMAT_WITH_DELETIONS, True
+                    form, has_format_4 = FORMAT_WITH_DELETIONS, True
                 elif _is_deletion(new.append.marks[0]):
                     form = FORMAT_WITH_DELETIONS
             chunks += new.data
-    if has_labels:
+    if has_format_4:
         form, flags = FORMAT_WITH_LABELS, _WITH_DELETIONS if form == FORMAT_WITH_DELETIONS else 0
     size = len(payload)
     body = _BODY.pack(form, kind, flags, partition, term, index, first_position, count, timestamp_us, size)
@@ -557,21 +557,21 @@ def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
 def _appends_with_labels(heads: bytes) -> tuple[tuple[Append, ...], str]:
     """`_appends_of` for format 4. A part without labels becomes a `Part`, and is packed as one again."""
     appends: list[Append] = []
-    has_labels = False
+    has_format_4 = False
     for append in _decode_with_labels(heads):
         parts: list[Part] = []
         for part in append.parts:
             labels = part.labels
             if labels and (not part.chunks or len(set(labels)) < len(labels)):
                 return (), f"a part of {part.stream!r} repeats a label, or has labels but no events"
-            has_labels = has_labels or bool(labels)
+            has_format_4 = has_format_4 or bool(labels)
             parts.append(part if labels else with_content(part, part.chunks, ()))
         if append.timers:
             if not {record.mark for record in append.timers} <= {mark.name for mark in append.marks}:
                 return (), "a timer record has no mark"
-            has_labels = True
+            has_format_4 = True
         appends.append(append_with(tuple(parts), append.marks, append.timers))
-    return tuple(appends), "" if has_labels else "it has the format of labels, but no labels"
+    return tuple(appends), "" if has_format_4 else "it has format 4, but no labels or timers"
 
 
 def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:

@@ -61,7 +61,7 @@ def label_digest(label: str, tag: str) -> bytes:
 def label_rows(entry: Entry) -> list[Row]:
     """The rows that `LABEL_SLICES` must hold for an entry."""
     rows: list[Row] = []
-    if not entry.has_labels:
+    if not entry.has_format_4:
         return rows
     index, position = entry.index, entry.first_position
     for number, part in enumerate(entry.parts):

@@ -76,7 +76,7 @@ class ScavengeStore(RetentionLog, Protocol):
     """The part of `Storage` that scavenging needs."""
 
     @property
-    def has_labels(self) -> bool: ...
+    def has_format_4(self) -> bool: ...
 
     def load(self, partition: int) -> PartitionState: ...
 
@@ -164,7 +164,7 @@ class Scavenge:
         yield from self._follow_records(forgets=True)
         yield from self._follow_records(forgets=False)
         yield from self._prune("pruned")
-        if self._store.has_labels and self._store.mark(self._partition, COUNT_MARK) is not None:
+        if self._store.has_format_4 and self._store.mark(self._partition, COUNT_MARK) is not None:
             yield from self._prune("timers")
 
     # -- finding the affected entries
@@ -207,7 +207,7 @@ class Scavenge:
             erased = set(state.erased).difference(previous.erased)
             ranges = [(previous.first_version, state.first_version - 1), *erased]
         yield
-        if self._store.has_labels and (command.operation != "truncate" or command.before == 1):
+        if self._store.has_format_4 and (command.operation != "truncate" or command.before == 1):
             yield from self._collect_timers(stream_mark(command.stream), piece.index, indexes)
         for version, last in ranges:
             while version <= last:

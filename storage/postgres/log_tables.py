@@ -142,7 +142,7 @@ def needs_transaction(layer: Layer) -> bool:
     """Whether `write` runs several statements for this layer."""
     return (
         layer.needs_deletions
-        or layer.has_labels
+        or layer.has_format_4
         or any(share.drops or share.rewritten for share in layer.partitions.values())
     )
 
@@ -154,7 +154,7 @@ async def write(connection: Any, incarnation: int, layer: Layer, log_ids: Mappin
     if layer.needs_deletions:
         await connection.execute(RAISE_FORMAT)
     await connection.execute(WRITE, incarnation, *_arguments(layer, log_ids))
-    if layer.has_labels:
+    if layer.has_format_4:
         await _write_labels(connection, layer, log_ids)
     if layer.rewritten_size:
         await _rewrite(connection, layer, log_ids)

@@ -125,7 +125,7 @@ class Layer:
     """The approximate memory of the rewritten entries and of the rows that they removed."""
     needs_deletions: bool = False
     """Whether it holds the store's first record of log format 3."""
-    has_labels: bool = False
+    has_format_4: bool = False
     """Whether it holds a record with labels, or removes entries from a store that has such records."""
 
     def __bool__(self) -> bool:

@@ -81,7 +81,7 @@ class Session:
     projection: Projection
     has_deletions: bool
     """Whether the schema had log format 3 when it was opened."""
-    has_labels: bool
+    has_format_4: bool
     """Likewise for log format 4."""
     has_label_tables: bool
     has_dropped: bool
@@ -129,7 +129,7 @@ class Session:
 
     async def _load(self, connection: Any, partitions: int) -> None:
         commits = await connection.fetch("SELECT partition_id, commit_index FROM hard_states")
-        self.has_deletions, self.has_labels, self.has_label_tables = await connection.fetchrow(
+        self.has_deletions, self.has_format_4, self.has_label_tables = await connection.fetchrow(
             f"SELECT {HAS_DELETIONS}, {HAS_LABELS}, {HAS_LABEL_TABLES} FROM store"
         )
         self._log_ids = await read_log_ids(connection, partitions + 1)

@@ -137,7 +137,7 @@ class PostgresStorage:
         self.partition_count = partition_count
         self.identity = session.identity
         self.has_deletions = session.has_deletions
-        self.has_labels = session.has_labels
+        self.has_format_4 = session.has_format_4
         self.log_format_max = FORMAT_WITH_LABELS if session.has_label_tables else FORMAT_WITH_DELETIONS
         self._removals = int(self.has_deletions or session.has_dropped)
         """Counts the calls that removed data. An earlier process may have left some in the files."""
@@ -188,8 +188,8 @@ class PostgresStorage:
             layer.size += len(entry.record)
             if entry.needs_deletions:
                 self._allow_deletions()
-            if entry.has_labels:
-                self.has_labels = layer.has_labels = True
+            if entry.has_format_4:
+                self.has_format_4 = layer.has_format_4 = True
 
     def _allow_deletions(self) -> None:
         if not self.has_deletions:
@@ -271,7 +271,7 @@ class PostgresStorage:
         self._recent.drop(gone)
         self._read.drop(gone)
         self._layers[0].of(partition).truncate(first)
-        self._layers[0].has_labels |= self.has_labels
+        self._layers[0].has_format_4 |= self.has_format_4
         log.end_with(end)
         self._removals += 1
 
@@ -542,7 +542,7 @@ class PostgresStorage:
     def _may_hold(self, partition: int, index: Index, name: str) -> bool:
         """Whether the database may have slices under this name."""
         if index is LABEL_SLICES:
-            return self.has_labels
+            return self.has_format_4
         return self._seen.may_hold(partition, name if index is SLICES else tag_key(name))
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:

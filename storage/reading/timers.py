@@ -41,7 +41,7 @@ def timers_at(
 ) -> tuple[StreamTimers, Place]:
     """`timer_records.TimerLog.timers` as of log index `bound`. Raises `Corrupt`."""
     name = stream_mark(stream)
-    mark = log.mark(partition, name, index_max=bound) if log.has_labels else None
+    mark = log.mark(partition, name, index_max=bound) if log.has_format_4 else None
     if mark is None:
         return StreamTimers(stream), NOWHERE
     (entry,) = log.entries_at(partition, [mark.index])
@@ -70,7 +70,7 @@ def as_of_position(log: Storage, partition: int, position: int, bound: int) -> t
     one if the position lies inside an append that changes timers. Raises `Overloaded` if scavenging may
     have removed timer records of that time."""
     point, following = TimersAsOf(bound), log.index_of_position(partition, position + 1)
-    if following is not None and following <= bound and log.has_labels:
+    if following is not None and following <= bound and log.has_format_4:
         (entry,) = log.entries_at(partition, [following])
         point, end = TimersAsOf(entry.index, 0), entry.first_position - 1
         for append in entry.appends:
@@ -89,7 +89,7 @@ def as_of_position(log: Storage, partition: int, position: int, bound: int) -> t
 
 def pending_count(log: Storage, partition: int, bound: int) -> int:
     """How many timers of the partition are pending as of log index `bound`."""
-    mark = log.mark(partition, COUNT_MARK, index_max=bound) if log.has_labels else None
+    mark = log.mark(partition, COUNT_MARK, index_max=bound) if log.has_format_4 else None
     return 0 if mark is None else mark.position
 
 
@@ -107,7 +107,7 @@ def timer_page(
 
     A stream keeps its place in the order of the pages, unless that is `by_time`, the order of the queue.
     """
-    if not log.has_labels:
+    if not log.has_format_4:
         return [], ""
     prefix = QUEUE_MARKS if by_time else STREAM_MARKS
     start = max(_queue_start(log, partition, point.bound) if by_time else prefix, prefix + after)

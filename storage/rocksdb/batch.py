@@ -75,7 +75,7 @@ class BatchBuilder:
         """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
         self.needs_deletions = False
-        self.has_labels = False
+        self.has_format_4 = False
         self.replaced_bytes = 0
         """The size of the records that `replace` has made obsolete."""
         self._database = database
@@ -176,8 +176,8 @@ class BatchBuilder:
                     keys.pack_move(position, generation),
                     self._marks,
                 )
-        if entry.has_labels:
-            self.has_labels = True
+        if entry.has_format_4:
+            self.has_format_4 = True
             for row in label_rows(entry):
                 put(
                     _label_key(entry.partition, row), keys.pack_tag_slice(index, row[4], row[2]), self._tags

@@ -126,7 +126,7 @@ class RocksStorage:
         try:
             self._directory = migrated(directory, options, read_only=read_only)
             self.has_deletions = self._directory.format.has_deletions
-            self.has_labels = self._directory.format.has_labels
+            self.has_format_4 = self._directory.format.has_format_4
             self._open_or_repair(options, read_only=read_only)
         except BaseException:
             self._directory.release()
@@ -214,9 +214,9 @@ class RocksStorage:
             raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
         if builder.needs_deletions:
             self._allow_deletions()
-        if builder.has_labels and not self.has_labels:
-            self._directory.raise_format(has_labels=True)
-            self.has_labels = True
+        if builder.has_format_4 and not self.has_format_4:
+            self._directory.raise_format(has_format_4=True)
+            self.has_format_4 = True
         self._commit(builder.batch)
         self._tails.update(builder.tails)
         if truncated:

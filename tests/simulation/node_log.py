@@ -24,7 +24,7 @@ class NodeLog:
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self.partition_count = node.plan.partitions
-        self.has_labels = bool(node.plan.timed_writers or node.plan.conditional_writers)
+        self.has_format_4 = bool(node.plan.timed_writers or node.plan.conditional_writers)
 
     def pressure(self) -> Refusal | None:
         return Refusal(DiskFull, "no room") if self._node.is_full else None

@@ -333,7 +333,7 @@ class StorageContract:
         log, storage = LogModel(P), backend.open()
         try:
             storage.write([log.write(log.events(("x", 2)))])
-            assert not storage.has_labels
+            assert not storage.has_format_4
             for i in range(8):
                 log.appends(([("x", 1)], []), ([("{t}a", 1 + i % 3), ("x", 2)], []), labels=LABELS[i % 3 :])
                 log.events(("b{t}", 1), ("{u}", 2), labels=LABELS[: i % 2])
@@ -351,7 +351,7 @@ class StorageContract:
             if backend.reopens():
                 storage.close()
                 storage = backend.open()
-            assert storage.has_labels
+            assert storage.has_format_4
             assert not storage.has_deletions
             check_equal(storage, [log])
         finally:

@@ -308,10 +308,10 @@ class ScavengeContract(TimerLogContract):
 
         assert indexes_after(deletions.erasure(stream, [3])) == [[1], [1, 2]]
         assert indexes_after(deletions.truncation(stream, 2)) == [[1], [1, 2]]
-        assert writer.entries()[0].has_labels
+        assert writer.entries()[0].has_format_4
         assert writer.entries()[0].needs_deletions
         assert indexes_after(deletions.erasure(stream, [2])) == [[], [2]]
-        assert not writer.entries()[0].has_labels
+        assert not writer.entries()[0].has_format_4
         storage.sync()
         assert indexes_after(deletions.deletion(stream)) == [[], []]
         assert not [

@@ -33,7 +33,7 @@ class Node:
         self.store = SimpleNamespace(
             identity=identity,
             has_deletions=False,
-            has_labels=False,
+            has_format_4=False,
             log_format_max=4,
             get_meta=meta.get,
             put_meta=meta.update,
@@ -106,8 +106,8 @@ def test_labels_wait_for_every_member_and_then_exclude_release_0_3() -> None:
     assert node.formats.format_4_refusal("labels") is None
     assert node.formats.ordering_refusal() is None
     node.meet(3, 3, r3=FormatReport(3, 3))  # downgraded just after the leader allowed a label
-    for has_deletions, has_labels in ((True, False), (True, True), (True, True)):
-        node.store.has_deletions, node.store.has_labels = has_deletions, has_labels
+    for has_deletions, has_format_4 in ((True, False), (True, True), (True, True)):
+        node.store.has_deletions, node.store.has_format_4 = has_deletions, has_format_4
         node.formats.poll(lambda peer, error: disconnected.append(peer))
     assert disconnected == ["n3"]
     with pytest.raises(ProtocolError):
@@ -115,7 +115,7 @@ def test_labels_wait_for_every_member_and_then_exclude_release_0_3() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "oldest"), [({}, 2), ({"has_deletions": True}, 3), ({"has_labels": True}, 4)]
+    ("status", "oldest"), [({}, 2), ({"has_deletions": True}, 3), ({"has_format_4": True}, 4)]
 )
 async def test_a_newcomer_must_read_what_any_member_has_stored(
     status: dict[str, bool], oldest: int

@@ -30,11 +30,11 @@ def entry_of(*appends: NewAppend, rewritten: bool = False) -> Entry:
 @pytest.mark.parametrize("rewritten", [False, True])
 def test_only_a_record_with_labels_has_format_4(rewritten: bool) -> None:
     plain = entry_of(PLAIN, OTHER, rewritten=rewritten)
-    assert (plain.record[4], plain.has_labels) == (3 if rewritten else 2, False)
+    assert (plain.record[4], plain.has_format_4) == (3 if rewritten else 2, False)
     assert [len(append[0][0]) for append in msgspec.msgpack.decode(plain.payload())] == [7, 7]
     written = entry_of(PLAIN, labelled(OTHER, "x", "größe"), rewritten=rewritten)
     read = decode_entry(written.record)
-    assert (read.record[4], read.has_labels, read.needs_deletions) == (4, True, rewritten)
+    assert (read.record[4], read.has_format_4, read.needs_deletions) == (4, True, rewritten)
     assert read.appends == written.appends
     assert [each.labels for each in read.parts] == [(), ("x", "größe")]
     again = entry_of(NewAppend(read.appends[0], PLAIN.data), OTHER, rewritten=rewritten)

@@ -278,7 +278,7 @@ async def test_a_repository_with_deletions(
 async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_indexes, "_ROWS_MAX", 3)
     await connection.execute(log_rows(1, analyzed_at or 0))
-    truncation = Layer(has_labels=True)
+    truncation = Layer(has_format_4=True)
     truncation.of(0).truncate(ROWS + 1)
     last = make_entry(
         partition=0, index=ROWS + 9, term=1, kind=NOOP, first_position=END - 1, timestamp_us=1
