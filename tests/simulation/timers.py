@@ -193,8 +193,8 @@ def _stored_timers(self: LogView, stream: str) -> Any:
 
 
 def _fires_anyway(before: timer_records.StreamTimers, ids: Any) -> Any:
-    after = _fired(before, ids)
-    return before if isinstance(after, Exception) else after
+    pending = ids & {timer.event[0] for timer in before.pending}
+    return _fired(before, pending) if pending else before
 
 
 def _forgets_firings(before: timer_records.StreamTimers, names: Any) -> Any:
