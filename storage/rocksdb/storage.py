@@ -57,6 +57,7 @@ from allsource.storage.model.log import (
     combined,
 )
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.timer_records import STREAM_MARKS
 from allsource.storage.model.verification import audit
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCache, Tail, dropping
@@ -337,8 +338,7 @@ class RocksStorage:
 
     @named_faults
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
-        options = ReadOptions()
-        options.fill_cache(False)  # type: ignore[call-arg]  # its stub has forgotten the argument
+        options = _uncached()
         records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, options)
         # RocksDB has verified each block and blob. Verifying the chunks too would cost ten times as much.
         index = first
@@ -353,8 +353,7 @@ class RocksStorage:
 
         Returns the bytes read and the next `start`, which is empty before the first row and after the last.
         """
-        options = ReadOptions()
-        options.fill_cache(False)  # type: ignore[call-arg]
+        options = _uncached()
         database, partition_prefix = self._database, keys.partition_prefix(partition)
         ranges = [
             (database.families[name], partition_prefix) for name in keys.BY_PARTITION if name != keys.EVENTS
@@ -567,7 +566,8 @@ class RocksStorage:
     @named_faults
     def mark(self, partition: int, name: str, *, index_max: int = keys.INDEX_MAX) -> MarkAt | None:
         prefix = keys.prefix_of(partition, name)
-        cursor = self._database.marks.iter()
+        # Millions of streams can have timers. Their marks are read at random, and would fill the cache.
+        cursor = self._database.marks.iter(_uncached() if name.startswith(STREAM_MARKS) else None)
         cursor.seek_for_prev(prefix + keys.pack_u64(index_max) + keys.LAST)
         if cursor.valid() and (key := cursor.key()).startswith(prefix):
             return keys.move_of(key, cursor.value())
@@ -872,3 +872,10 @@ def _page(
         if len(slices) == slices_max:
             break
     return slices
+
+
+def _uncached() -> ReadOptions:
+    """Options for a read whose blocks stay out of the block cache."""
+    options = ReadOptions()
+    options.fill_cache(False)  # type: ignore[call-arg]  # its stub lacks the argument
+    return options

@@ -99,6 +99,7 @@ class TimedOrders(Programs):
             streams = [part.stream for part in request.parts]
             partition = partition_of(streams[0], self.plan.partitions) if streams else request.partition
             self._history.appends.append(operation_of(request, FIRST_NUMBER - 1, partition, self.world.now))
+            options["timeout_ms"] = max(1, self.plan.load.timeout_us // 1000)  # a forward can be lost
             if hosted:
                 node.do(partial(handler.submit_system, request, **options))
 
