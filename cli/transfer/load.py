@@ -173,6 +173,11 @@ def load(
         finally:
             command.close()
             command.report_versions()
+    if not keep_times and command.has_spread_an_export:
+        note(
+            "allsource: the events got new timestamps, so an ordered reader may get an effect before its"
+            " cause. To keep the order across streams, import into an unused cluster with --keep-times"
+        )
     say(command.summary())
     if (missing := command.missing()) and not skip_deleted:
         raise click.ClickException(missing)
@@ -236,6 +241,11 @@ class Import:
     def has_begun(self) -> bool:
         """Whether there is anything to report."""
         return bool(self.progress.events or any(storing.removed_from for storing in self._storings))
+
+    @property
+    def has_spread_an_export(self) -> bool:
+        """Whether events of an export went to several partitions."""
+        return self._completeness.in_export and any(len(each.written) > 1 for each in self._storings)
 
     def close(self) -> None:
         self.progress.end()

@@ -91,6 +91,8 @@ class Storing:
         skip_deleted: bool = False,
     ) -> None:
         self.new = 0
+        self.written: set[int] = set()
+        """The partitions that got new events."""
         """How many events were stored now, without the `undeleted` ones."""
         self.renumbered = 0
         """How many of those have another version than in the input."""
@@ -245,6 +247,7 @@ class Storing:
         if done.duplicate:
             self._known += len(events)
             return
+        self.written.add(done.partition)
         versions = {stream: first_version - 1 for stream, first_version, _ in done.streams}
         for incoming in events:
             version = versions[incoming.stream] = versions[incoming.stream] + 1

@@ -57,7 +57,8 @@ def test_concatenated_exports_are_checked_one_by_one(cli, export):
     status, printed = cli.load(b"".join(export[:2] + export))
     assert status == 1
     assert "line 3: " in printed
-    assert cli.load(b"".join(export * 2)) == (0, "4 events imported, 4 were there already\n")
+    status, printed = cli.load(b"".join(export * 2))
+    assert (status, printed.splitlines()[0]) == (0, "4 events imported, 4 were there already")
 
 
 def test_a_filtered_export_needs_an_option_and_does_not_hide_the_whole_one(cli, export):
@@ -83,7 +84,9 @@ def saved_forms(objects):
 
 def test_an_export_is_the_same_however_it_is_saved(cli, export):
     results = [cli.load(text) for text in saved_forms([json.loads(line) for line in export])]
-    assert results[0] == (0, "4 events imported\n")
+    summary, note_on_order = results[0][1].splitlines()
+    assert (results[0][0], summary) == (0, "4 events imported")
+    assert "--keep-times" in note_on_order
     assert set(results[1:]) == {(0, "0 events imported, 4 were there already\n")}
 
 
