@@ -51,8 +51,10 @@ def _view_of_its_own_term(self: DeletionViews, partition: int, bound: int) -> An
     return view if record.term == newest.term else None
 
 
-def _no_window(self: Scavenge, store: Any, partition: int, bound: int, _until_us: int) -> None:
-    _init(self, store, partition, bound, 1 << 60)
+def _no_window(
+    self: Scavenge, store: Any, partition: int, bound: int, _until_us: int, **options: Any
+) -> None:
+    _init(self, store, partition, bound, 1 << 60, **options)
 
 
 def _forgets_the_last_part(self: Scavenge, part: Part) -> bool:
