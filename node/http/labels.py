@@ -59,6 +59,7 @@ ROUNDS_MAX = 32
 BODY_BYTES_MAX = 64 << 10
 
 _LABELS = {**schemas.LABELS, "minItems": 1}
+_Label = Annotated[str, Meta(extra_json_schema=schemas.NAME)]
 _Restricted = Annotated[
     bool,
     Meta(
@@ -81,7 +82,7 @@ class FoundEvents(TypedDict):
 class EraseByLabel(msgspec.Struct, forbid_unknown_fields=True):
     """An erasure of the events that have all the labels."""
 
-    labels: Annotated[list[str], Meta(extra_json_schema=_LABELS)]
+    labels: Annotated[list[_Label], Meta(extra_json_schema=_LABELS)]
     dry_run: Annotated[bool, Meta(description="Only report what would be erased.")] = False
 
 

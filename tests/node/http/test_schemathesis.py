@@ -45,6 +45,7 @@ UNTOLD = re.compile(
     "|has at most (64|128|255) bytes"
     "|fail_if concerns the events of one {tag}|can set each timer of a stream only once|the year 9999"
     "|'(expected_version|label)' in the URL is for CloudEvents"
+    "|query parameter 'query'"  # a string that holds JSON
     "|'id' needs - in the path|a URL's path cannot carry"
     "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
