@@ -291,6 +291,7 @@ async def test_an_unusable_cached_connection_is_replaced(
     own_url: str, other: Any, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with repository(own_url, pool_size=1) as events:
+        await events._firing.close()  # it polls for timers on the same connection
         if fate == "old":
             monkeypatch.setattr("allsource.storage.postgres.pool.IDLE_S", 0)
         pool, ended = events._pool, asyncio.Event()
@@ -464,7 +465,7 @@ async def test_any_append_takes_one_read_and_one_write(own_url: str, other: Any)
     await appending.run(counted)
     assert counted.statements == ["SELECT", "WITH"]
     assert (await appending.run(counted)).duplicate
-    assert counted.statements[2:] == ["SELECT", "SELECT"]
+    assert counted.statements[2:] == ["SELECT"] * 3  # the lock, the stored events, and their labels
 
 
 def appending_to(stream: str, events: list[NewEvent], expected: Expectation = "any") -> Appending:
