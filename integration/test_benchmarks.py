@@ -72,7 +72,10 @@ def test_a_system_is_measured_and_published(name, scratch, tmp_path):
 def test_an_interrupted_run_leaves_no_server(name, number, scratch):
     system_of(name)
     command = [*PEERS, "--seconds", "100", "--only", name, "--workload", "writer", "--print-only"]
-    with subprocess.Popen(command) as bench:
+    # pytest may have been started with SIGINT ignored
+    with subprocess.Popen(
+        command, preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL)
+    ) as bench:
         try:
             wait_for(lambda: list(scratch.glob(f"*/{name}2.log")) and processes(scratch), "the servers")
             bench.send_signal(number)
