@@ -158,9 +158,8 @@ async def test_an_application_of_the_eventsourcing_library(tmp_path: Path, backe
 
 def test_the_page_lists_every_example() -> None:
     """Every example needs a test here."""
-    listed = set(
-        re.findall(r"^\| \[([\w.]+)\]\(\1\) \|", (EXAMPLES / "README.md").read_text(), re.MULTILINE)
-    )
+    row = r"^\| \[([\w.]+)/?\]\(\1(?:/README\.md)?\) \|"  # a file, or a folder with its own page
+    listed = set(re.findall(row, (EXAMPLES / "README.md").read_text(), re.MULTILINE))
     files = {path.name for path in EXAMPLES.iterdir()} - {"README.md"}
     assert listed == files
     tested = Path(__file__).read_text() + Path(example_programs.__file__).read_text()
