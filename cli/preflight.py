@@ -19,7 +19,7 @@ from typing import NamedTuple
 import click
 
 from allsource.config.backends import BACKENDS, Traits
-from allsource.config.schema import Settings
+from allsource.config.schema import NodeSettings, Settings
 from allsource.storage.files.format import read_format
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_posix, require_rocksdb
@@ -91,6 +91,25 @@ def reject_misplaced_data(settings: Settings, file: Path, node_ids: Sequence[str
     stores = [store for node_id in node_ids if (store := misplaced(settings, file, node_id, Path.cwd()))]
     if stores:
         raise MisplacedData(stores)
+
+
+class OutsideVolume(click.ClickException):
+    """A data directory would be created outside the volume that holds its machine's first one."""
+
+    exit_code = MisplacedData.exit_code
+
+
+def reject_leaving_a_volume(settings: Settings, nodes: Sequence[NodeSettings]) -> None:
+    """Raise if a node's directory would be created beside a mount point. It would be on another file
+    system than the operator chose, and in a container it would be lost at the next start."""
+    for node in nodes if settings.storage.traits.in_data_dir else ():
+        first = settings.node(node.machine_id).data_dir
+        if node.machine and os.path.ismount(os.path.realpath(first)) and not node.data_dir.exists():
+            raise OutsideVolume(
+                f"{first} is a mount point, so {node.data_dir}, the data directory of {node.id}, would be"
+                " outside that volume. Create or mount that directory yourself, or move the data into a"
+                " subdirectory of the volume and name that as `data_dir`"
+            )
 
 
 def misplaced(settings: Settings, file: Path, node_id: str, here: Path) -> Misplaced | None:

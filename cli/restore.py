@@ -25,6 +25,7 @@ from allsource.cli.options import (
     json_option,
 )
 from allsource.cli.output import display_path, echo_json, note, say, to_type
+from allsource.cli.preflight import reject_leaving_a_volume
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.recovery import highest_generation, offset_above, restored
@@ -70,8 +71,8 @@ class _Source(click.Path):
     "wanted",
     multiple=True,
     metavar="ID",
-    help="Restore only this node's data directory; repeatable. If the nodes run on separate machines,"
-    " run the command on each one with the same backup or checkpoints.",
+    help="Restore only the data directories of this entry's nodes; repeatable. If the nodes run on separate"
+    " machines, run the command on each one with the same backup or checkpoints.",
 )
 @click.option("--backup", "backup_id", metavar="ID", help="Restore this backup in DEST, not the newest.")
 @click.option(
@@ -137,7 +138,12 @@ def restore(
     known = [node.id for node in settings.nodes]
     if unknown := sorted(set(wanted) - set(known)):
         raise click.UsageError(f"{file} has no node {unknown[0]!r}; it has {', '.join(known)}")
-    places = [Place(node.id, node.data_dir) for node in settings.nodes if not wanted or node.id in wanted]
+    places = [
+        Place(node.id, node.data_dir)
+        for node in settings.nodes
+        if not wanted or node.id in wanted or node.machine in wanted
+    ]
+    reject_leaving_a_volume(settings, [settings.node(place.node_id) for place in places])
     ignored: dict[Path, list[int]] = {}
     warnings: list[str] = []
     missing: list[Missing] = []

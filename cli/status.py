@@ -25,6 +25,7 @@ from allsource.cli.output import echo_json, echo_table, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.cli.web import Web
 from allsource.client import AccessDenied, GroupState, Unavailable
+from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.status import NodeView
 from allsource.config.backends import BACKENDS
 from allsource.storage.model.printable import pluralize
@@ -103,6 +104,10 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
         )
         say(f"timers in the replicas of {status.node}: {timers.pending:,} pending{late}")
     echo_table("", NODE_COLUMNS, node_rows(status))
+    if len(machines := status.machines()) < len(status.nodes):
+        for machine, nodes in machines.items():
+            up = sum(node.state != DOWN for node in nodes)
+            say(f"machine {machine}: {up} of {pluralize(len(nodes), 'node')} up")
     if ownerless := status.ownerless():
         say(
             f"{len(ownerless)} of {pluralize(len(status.partitions), 'partition')}"

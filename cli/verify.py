@@ -20,9 +20,10 @@ from allsource.cli.config_file import optional_config_argument, require_config
 from allsource.cli.options import (
     json_option,
 )
-from allsource.cli.output import echo_json, say, to_type
+from allsource.cli.output import echo_json, note, say, to_type
 from allsource.cli.preflight import reject_misplaced_data, require_platform
 from allsource.config.load import load_settings
+from allsource.config.machines import stored_nodes
 from allsource.config.schema import Settings
 from allsource.node.reconcile.local_replicas import recorded_damage
 from allsource.storage.files.directory import DataDirectory, claim_existing, claim_to_read
@@ -113,8 +114,10 @@ def _node(file: Path, node_id: str) -> Subject:
     settings = load_settings(file)
     require_platform(settings.storage.traits)
     known = [node.id for node in settings.nodes]
-    if node_id not in known:
+    if node_id not in (node.id for node in settings.all_nodes):
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
+    if others := [node.id for node in stored_nodes(settings, settings.node(node_id))]:
+        note(f"note: this checks only {node_id}; its machine also has the stores of {', '.join(others)}")
     return Subject(
         node_id,
         {"node": node_id},
@@ -125,7 +128,7 @@ def _node(file: Path, node_id: str) -> Subject:
 
 
 def _advice(settings: Settings, node_id: str) -> str:
-    if min(settings.replication_factor, len(settings.nodes)) == 1:
+    if min(settings.replication_factor, len(settings.machines)) == 1:
         return (
             "no other node has a replica: leave this data unchanged, and restore a checkpoint or a backup"
         )

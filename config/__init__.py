@@ -6,6 +6,7 @@
 * `addresses`: hosts and addresses as text.
 * `connection_string`: the syntax of PostgreSQL connection strings.
 * `listening`: where a node listens, what that exposes, and which node belongs to a machine.
+* `machines`: the nodes of an entry with `processes`, and their shares of the machine.
 * `rules`: constraints between settings.
 * `text_file`: reads a small text file in any common encoding, up to a size limit.
 * `placeholders`: recognizes an unexpanded `${NAME}`.

@@ -56,7 +56,7 @@ def shares_a_server(settings: Settings) -> bool:
     All nodes use the same `dsn`. They have separate servers only if it names the local machine (no host, or
     a loopback address) and each node runs on its own machine.
     """
-    nodes = settings.nodes
+    nodes = settings.machines
     if not settings.storage.traits.in_server or len(nodes) == 1:
         return False
     host = dsn_host(settings.storage.dsn)
@@ -81,5 +81,5 @@ def _in_one_server(settings: Settings) -> DurabilityGuarantee:
 
 
 def losses_survived(settings: Settings) -> int:
-    """How many arbitrary nodes can fail at once while every partition keeps a quorum."""
-    return (min(settings.replication_factor, len(settings.nodes)) - 1) // 2
+    """How many arbitrary nodes or machines can fail at once while every partition keeps a quorum."""
+    return (min(settings.replication_factor, len(settings.machines)) - 1) // 2

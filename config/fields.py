@@ -24,7 +24,7 @@ from allsource.config.schema import (
     StorageSettings,
     TlsSettings,
 )
-from allsource.config.values import Count, Duration, ValueKind
+from allsource.config.values import Count, Duration, Processes, ValueKind
 
 SECTIONS: dict[str, type] = {
     "limits": Limits,
@@ -91,7 +91,7 @@ def describe(settings: Settings) -> str:
         del top["durability"]  # it has no effect with this backend
     for section in SECTIONS:
         top[section] = _scalars(getattr(settings, section))
-    top[NODES] = [_scalars(node) for node in settings.nodes]
+    top[NODES] = [_scalars(node) for node in settings.machines]
     text: str = yaml.safe_dump(top, sort_keys=False, allow_unicode=True, width=1000)
     return f"# durability {promise.durability}: {promise.meaning}\n{text}"
 
@@ -103,5 +103,7 @@ def _scalars(part: Any) -> dict[str, Any]:
     for key, setting in fields_of(cls).items():
         text = setting.kind.show(getattr(part, setting.field))
         if text:
-            values[key] = int(text) if isinstance(setting.kind, Count) else text
+            values[key] = (
+                int(text) if isinstance(setting.kind, Count | Processes) and text.isdigit() else text
+            )
     return values

@@ -59,16 +59,16 @@ def _from_own_machine(
 
 
 def nodes_named(settings: Settings, host_name: str) -> list[NodeSettings]:
-    """The nodes whose id or host is a machine's host name. If there are none, the nodes for which one of
+    """The entries whose id or host is a machine's host name. If there are none, those for which one of
     the two names only adds a domain to the other: `db1` and `db1.example.com`."""
     wanted = _canonical(host_name)
 
     def names(node: NodeSettings) -> list[str]:
         return [_canonical(name) for name in (node.id, node.host) if not is_ip_address(name)]
 
-    return [node for node in settings.nodes if wanted in names(node)] or [
+    return [node for node in settings.machines if wanted in names(node)] or [
         node
-        for node in settings.nodes
+        for node in settings.machines
         if any(name.startswith(f"{wanted}.") or wanted.startswith(f"{name}.") for name in names(node))
     ]
 

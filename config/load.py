@@ -37,6 +37,7 @@ from allsource.config.document import (
     read_text,
 )
 from allsource.config.fields import NODES, SECTIONS, SettingField, all_settings, fields_of, keys_of
+from allsource.config.machines import expand
 from allsource.config.placeholders import exists_literally, resembles_variable, variable_in
 from allsource.config.rules import contradictions, with_frame_headroom
 from allsource.config.schema import (
@@ -142,13 +143,14 @@ class _ConfigReader:
             keys = self._section(top, section)
             values[section] = cls(**self._settings_of(cls, keys, section))
         values["cluster_id"] = values["cluster_id"] or default_cluster_id(values["cluster_name"])
-        values["nodes"] = self._nodes(top, values["cluster_name"], values["cluster_id"])
+        entries = self._nodes(top, values["cluster_name"], values["cluster_id"])
+        values["nodes"], values["optional_nodes"] = expand(entries)
         values["left_out"] = frozenset(key for key, _ in all_settings()) - {*self._lines, *self._outside}
         values["client_secret"] = values["client_secret"] or derived_client_secret(values["secret"])
         if values["previous_secret"] and not values["previous_client_secret"]:
             values["previous_client_secret"] = derived_client_secret(values["previous_secret"])
         values["replication_factor"] = values["replication_factor"] or default_replication_factor(
-            len(values["nodes"])
+            len(entries)
         )
         settings = Settings(**values)
         self._check_rules(settings)
@@ -199,6 +201,8 @@ class _ConfigReader:
         values["data_dir"] = data_dir_of(self._folder, written, cluster_id, values["id"])
         if values["data_dir"] != self._folder / written and not self._waived:
             self._waived.append(DeprecatedUse("data_dir"))
+        if not self._faulty.isdisjoint(f"{key}.{name}" for name in ("id", "port", "http_port")):
+            values["processes"] = 0  # placeholders cannot be numbered
         return NodeSettings(**values)
 
     def _settings_of(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:

@@ -19,8 +19,17 @@ from allsource.config.listening import (
     reachable_nodes,
     transition_of,
 )
+from allsource.config.machines import AUTO_PROCESSES_MAX, reserved_nodes
 from allsource.config.schema import NODES_MAX, AuthSettings, Limits, NodeSettings, Settings, TlsSettings
-from allsource.config.values import EXAMPLE_SECRET, Secret, is_unspecified, written_duration, written_size
+from allsource.config.values import (
+    AUTO,
+    EXAMPLE_SECRET,
+    NAME_LENGTH_MAX,
+    Secret,
+    is_unspecified,
+    written_duration,
+    written_size,
+)
 
 EVENT_OVERHEAD_BYTES = 256
 """The most that one event adds to a frame besides its data: the stream name (up to 128 bytes), numbers and
@@ -28,6 +37,7 @@ msgpack framing."""
 ENTRY_HEADROOM_BYTES = 1 << 20
 """Extra frame space for the marks of an append, or for the small appends that share an entry. An entry that
 fits in no frame could not be replicated, and would block every later entry of its partition."""
+_PORT_MAX = 65_535
 
 
 class Contradiction(NamedTuple):
@@ -187,7 +197,7 @@ def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
     """Exposing a cluster to the network requires an explicit `insecure: true`."""
     if (exposure := exposure_of(settings)) and not settings.insecure:
         node, host = reachable_nodes(settings)[0]
-        place = settings.nodes.index(node)
+        place = _place(settings, node)
         yield Contradiction(
             (
                 "insecure",
@@ -205,11 +215,17 @@ def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
 
 
 def _replication(settings: Settings) -> Iterator[Contradiction]:
-    factor, nodes = settings.replication_factor, len(settings.nodes)
+    factor, nodes = settings.replication_factor, len(settings.machines)
     keys = ("replication_factor", "nodes")
     if not nodes:
         return
-    if factor > nodes:
+    if factor > nodes and nodes < len(settings.all_nodes):
+        yield Contradiction(
+            keys,
+            f"found {factor}; allowed: at most the number of machines ({nodes}), because the processes of "
+            "one machine never hold two replicas of a partition",
+        )
+    elif factor > nodes:
         yield Contradiction(keys, f"found {factor}; allowed: at most the number of nodes ({nodes})")
     elif factor % 2 == 0 and nodes != 2:
         yield Contradiction(
@@ -224,65 +240,141 @@ def _nodes(settings: Settings) -> Iterator[Contradiction]:
     if not 1 <= len(nodes) <= NODES_MAX:
         yield Contradiction(("nodes",), f"found {len(nodes)} nodes; allowed: 1 to {NODES_MAX}")
         return
-    for i, node in enumerate(nodes):
-        if is_unspecified(node.host) and len(nodes) > 1:
+    for i, entry in enumerate(settings.machines):
+        if is_unspecified(entry.host) and len(settings.all_nodes) > 1:
             yield Contradiction(
                 (f"nodes[{i}].host",),
-                f"found {node.host!r}; allowed: an address that the other nodes can connect to. "
+                f"found {entry.host!r}; allowed: an address that the other nodes can connect to. "
                 "To listen on every address, set `listen`",
             )
-    yield from _twice([((f"nodes[{i}].id",), node.id) for i, node in enumerate(nodes)])
+        yield from _processes(settings, i, entry)
+    placed = [(i, node) for i, entry in enumerate(settings.machines) for node in reserved_nodes(entry)]
+    yield from _twice([_Use(i, node, ("id",), node.id) for i, node in placed])
     yield from _twice(
         [
-            ((f"nodes[{i}].{name}", f"nodes[{i}].host"), f"{_machine(node.host)}:{port}")
-            for i, node in enumerate(nodes)
+            _Use(i, node, (name, "host"), f"{_machine(node.host)}:{port}")
+            for i, node in placed
             for name, port in (("port", node.port), ("http_port", node.http_port))
         ]
     )
     yield from _shared_listeners(settings)
-    yield from _shared_directories(settings)
+    yield from _shared_directories(settings, placed)
+
+
+def _processes(settings: Settings, i: int, entry: NodeSettings) -> Iterator[Contradiction]:
+    """The last process of an entry needs a valid id and valid ports."""
+    key, last = f"nodes[{i}].processes", reserved_nodes(entry)[-1]
+    if not last.machine:
+        return
+    if entry.processes == AUTO and not settings.storage.traits.in_data_dir:
+        yield Contradiction(
+            (key, "storage.backend"),
+            f"found auto; allowed: a number, because backend {settings.storage.backend} has no data "
+            "directories that show which processes ran before",
+        )
+    if len(last.id) > NAME_LENGTH_MAX:
+        yield Contradiction(
+            (key,), f"the id {last.id!r} would exceed {NAME_LENGTH_MAX} characters; shorten `id`"
+        )
+    bound = (listen_address(settings, entry)[1], http_listen_address(settings, entry)[1])
+    highest = max(entry.port, entry.http_port, *bound) + last.port - entry.port
+    if highest > _PORT_MAX:
+        yield Contradiction((key,), f"{last.id} would need port {highest}; allowed: up to {_PORT_MAX}")
+
+
+def _place(settings: Settings, node: NodeSettings) -> int:
+    """The index of the node's entry in the file."""
+    return settings.machines.index(settings.node(node.machine) if node.machine else node)
 
 
 def _listen_keys(settings: Settings, node: NodeSettings) -> tuple[str, ...]:
     """The keys that decide where a node listens, besides its advertised address."""
-    place = settings.nodes.index(node)
+    place = _place(settings, node)
     return f"nodes[{place}].http_listen", f"nodes[{place}].listen", "http_listen", "listen"
 
 
 def _shared_listeners(settings: Settings) -> Iterator[Contradiction]:
     """A node's two listeners need two addresses. Different nodes may listen on the same address, because
     each can have a network of its own."""
-    for i, node in enumerate(settings.nodes):
+    for i, node in enumerate(settings.machines):
         host, port = listen_address(settings, node)
         http_host, http_port = http_listen_address(settings, node)
         overlap = _machine(host) == _machine(http_host) or is_unspecified(host) or is_unspecified(http_host)
-        if overlap and port == http_port and node.port != node.http_port:
+        count = len(reserved_nodes(node))
+        if (
+            overlap
+            and _are_near(port, http_port, count)
+            and not _are_near(node.port, node.http_port, count)
+        ):
+            shared = port if count == 1 else max(port, http_port)
             yield Contradiction(
                 (*_listen_keys(settings, node), f"nodes[{i}].port", f"nodes[{i}].http_port"),
-                f"{node.id} would listen on port {port} for both peers and HTTP; allowed: two ports",
+                f"{node.id} would listen on port {shared} for both peers and HTTP; allowed: "
+                + ("two ports" if count == 1 else f"two ports that are at least {count} apart"),
             )
 
 
-def _twice(values: list[tuple[tuple[str, ...], str]]) -> Iterator[Contradiction]:
-    """A contradiction for each value that an earlier key already uses."""
-    first: dict[str, tuple[str, ...]] = {}
-    for keys, value in values:
-        if value in first:
-            earlier = first[value]
-            yield Contradiction((*keys, *earlier), f"found {value!r}, which {earlier[0]} already uses")
-        first.setdefault(value, keys)
+def _are_near(port: int, other: int, count: int) -> bool:
+    """Whether `count` consecutive ports from each overlap. For 1, a port may be a placeholder."""
+    return port == other or (count > 1 and abs(port - other) < count)
 
 
-def _shared_directories(settings: Settings) -> Iterator[Contradiction]:
-    """A contradiction for each data directory that overlaps an earlier node's on the same machine."""
-    nodes = settings.nodes
-    for j, node in enumerate(nodes):
-        i = next((i for i in range(j) if _share_a_directory(settings, nodes[i], node)), None)
-        if i is not None:
+class _Use(NamedTuple):
+    """A value that must be unique, and the node that has it."""
+
+    place: int
+    node: NodeSettings
+    names: tuple[str, ...]
+    """The keys of the entry that the value comes from."""
+    value: str
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        names = ("processes", *self.names) if self.node.machine else self.names
+        return tuple(f"nodes[{self.place}].{name}" for name in names)
+
+
+def _twice(uses: list[_Use]) -> Iterator[Contradiction]:
+    """A contradiction for each value that an earlier key already uses. Two ranges are reported once."""
+    first: dict[str, _Use] = {}
+    reported = set()
+    for use in uses:
+        earlier = first.setdefault(use.value, use)
+        pair = (use.place, use.names, earlier.place, earlier.names)
+        if earlier is use or pair in reported:
+            continue
+        reported.add(pair)
+        found = f"found {use.value!r}"
+        if use.node.machine:
+            found = f"the `{use.names[0]}` of {use.node.id} would be {use.value!r}"
+        user = earlier.keys[0]
+        if earlier.node.machine:
+            user = f"{earlier.node.id} ({user})"
+        hint = ""
+        if AUTO in (use.node.processes, earlier.node.processes):
+            hint = f"; `processes: auto` reserves {AUTO_PROCESSES_MAX} consecutive ids and ports"
+        yield Contradiction((*use.keys, *earlier.keys), f"{found}, which {user} already uses{hint}")
+
+
+def _shared_directories(
+    settings: Settings, placed: list[tuple[int, NodeSettings]]
+) -> Iterator[Contradiction]:
+    """A contradiction for each entry with a data directory that overlaps an earlier entry's on the same
+    machine. `placed` has every node, with the index of its entry."""
+    reported = set()
+    for j, node in placed:
+        earlier = ((i, other) for i, other in placed if i < j and _share_a_directory(settings, other, node))
+        if j not in reported and (overlap := next(earlier, None)):
+            reported.add(j)
+            i, other = overlap
+            owner = f"the directory of {other.id}" if other.machine else f"nodes[{i}].data_dir"
             yield Contradiction(
-                tuple(f"nodes[{k}].{name}" for name in ("data_dir", "host") for k in (j, i)),
+                (
+                    *([f"nodes[{j}].processes"] if node.machine else []),
+                    *(f"nodes[{k}].{name}" for name in ("data_dir", "host") for k in (j, i)),
+                ),
                 f"found {str(node.data_dir)!r}; allowed: a directory that does not overlap "
-                f"nodes[{i}].data_dir ({str(nodes[i].data_dir)!r})",
+                f"{owner} ({str(other.data_dir)!r})",
             )
 
 

@@ -40,6 +40,7 @@ from allsource.config.values import (
     Name,
     Networks,
     Period,
+    Processes,
     Secret,
     Size,
     Uuid,
@@ -57,7 +58,7 @@ _CLUSTER_IDS = UUID("5f0c9d1e-7a44-4c3b-9a1f-2f8f5d1c6a07")
 
 @dataclass(frozen=True)
 class NodeSettings:
-    """One node of the cluster and its address."""
+    """One node of the cluster and its address. An entry with `processes` yields several (`machines`)."""
 
     id: Annotated[str, Name()]
     """The node's unique name in logs, in `status` and on the command line. It stays the same when the
@@ -78,8 +79,8 @@ class NodeSettings:
     path starts at the file's directory; this field is absolute."""
 
     zone: Annotated[str, Name()] = ""
-    """The failure domain: a rack, a room, or a machine with several nodes. A partition's replicas are in
-    different zones if there are enough zones. By default each node is its own zone."""
+    """The failure domain: a rack or a room. A partition's replicas are in different zones if there are
+    enough zones. By default each entry is its own zone."""
 
     listen: Annotated[str, ListenAddress()] = ""
     """Where the node binds `port`, if that differs from the advertised address: in a container, behind NAT,
@@ -87,6 +88,19 @@ class NodeSettings:
 
     http_listen: Annotated[str, ListenAddress()] = ""
     """Like `listen`, for `http_port`. Default: the top-level `http_listen`, or the host of `listen`."""
+
+    processes: Annotated[int, Processes(NODES_MAX)] = 0
+    """How many nodes this machine runs, because a node uses one core. `auto` is one for each core. The
+    second node of `n1` is `n1-2`, with the next ports and the directory `<data_dir>-2`. No two replicas of
+    a partition share a machine."""
+
+    machine: str = ""
+    """The id of the entry, if this is its second or a later process. Not a key of the file."""
+
+    @property
+    def machine_id(self) -> str:
+        """The id of the entry that this node comes from."""
+        return self.machine or self.id
 
 
 @dataclass(frozen=True)
@@ -374,7 +388,7 @@ class Settings:
 
     replication_factor: Annotated[int, Count(1, NODES_MAX)]
     """Replicas per partition, an odd number: 1 survives no failure, 3 survive one, 5 survive two. Default:
-    3, or the number of nodes if there are fewer (see `default_replication_factor`)."""
+    3, or the number of machines if there are fewer (see `default_replication_factor`)."""
 
     heartbeat_interval_ms: Annotated[int, Duration(10, 10_000)] = 100
     """How often a node sends a heartbeat to each peer. Raise it on slow or metered links."""
@@ -400,6 +414,8 @@ class Settings:
     """1 to 15 nodes, in any order. Partitions are assigned in the natural order of the ids (n2 before n10).
     """
 
+    optional_nodes: tuple[NodeSettings, ...] = field(default=(), repr=False)
+    """The further nodes that entries with `processes: auto` may run. Not a key of the file."""
     left_out: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
     """The dotted keys for which the loader used a default. Not a key of the file."""
     waived: tuple[DeprecatedUse, ...] = field(default=(), compare=False)
@@ -421,9 +437,23 @@ class Settings:
         """The URL scheme with which commands reach the HTTP API."""
         return "https" if self.tls.is_dialled else "http"
 
+    @property
+    def machines(self) -> tuple[NodeSettings, ...]:
+        """The entries of the file. Each is also the first node of its machine."""
+        return tuple(node for node in self.nodes if not node.machine)
+
+    @property
+    def all_nodes(self) -> tuple[NodeSettings, ...]:
+        """Every node that may run with this file."""
+        return (*self.nodes, *self.optional_nodes)
+
+    def nodes_of(self, machine_id: str) -> tuple[NodeSettings, ...]:
+        """Every node that may run for the entry with this id."""
+        return tuple(node for node in self.all_nodes if node.machine_id == machine_id)
+
     def node(self, node_id: str) -> NodeSettings:
         """The node with this id. Raises `LookupError`, whose message lists the known ids."""
-        for node in self.nodes:
+        for node in self.all_nodes:
             if node.id == node_id:
                 return node
         known = ", ".join(node.id for node in self.nodes)
@@ -436,7 +466,7 @@ def default_cluster_id(cluster_name: str) -> str:
 
 
 def default_replication_factor(nodes: int) -> int:
-    """3, or the number of nodes if there are fewer.
+    """3, or the number of nodes on different machines if there are fewer.
 
     Only two nodes may use an even factor. With a factor of 1, losing a node would lose half of the events.
     With 2, both nodes have every acknowledged event, but neither can accept writes alone. In a larger

@@ -61,7 +61,8 @@ _SYNONYMS = {"warn": "warning", "postgresql": "postgres"}
 
 _AMOUNT = re.compile(r"(0|[1-9][0-9_]*)(\.[0-9]+)?[ \xa0\u202f]?([A-Za-z]*)", re.ASCII)
 _INTEGER = re.compile(r"0|[1-9][0-9_]*", re.ASCII)
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", re.ASCII)
+NAME_LENGTH_MAX = 64
+_NAME = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}", re.ASCII)
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST_PATTERN = re.compile(r"\*|(\*\.)?[A-Za-z0-9._-]{1,253}", re.ASCII)
 _HOST = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
@@ -168,6 +169,27 @@ class Count:
 
     def show(self, value: int) -> str:
         return str(value)
+
+
+AUTO = -1
+"""The value of `processes: auto`."""
+
+
+@dataclass(frozen=True)
+class Processes:
+    """A number of processes, or `auto`. 0 stands for a setting that is left out."""
+
+    maximum: int
+
+    @property
+    def allowed(self) -> str:
+        return f"auto, or 1 to {self.maximum}"
+
+    def parse(self, text: str) -> int:
+        return AUTO if text.lower() == "auto" else Count(1, self.maximum).parse(text)
+
+    def show(self, value: int) -> str:
+        return "auto" if value == AUTO else str(value or "")
 
 
 @dataclass(frozen=True)

@@ -229,6 +229,7 @@ class NodeStatus:
             silent_s=member.core.detector.silent_us(node_id) // 1_000_000 if member is not None else 0,
             membership=node.state.value,
             zone=node.zone,
+            machine=node.machine,
             yields=member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
             damaged=tuple(member.core.damaged.get(node_id, ())) if member is not None else (),
             incarnation=self._incarnations.get(node_id, 0),

@@ -4,9 +4,9 @@ The process is found by its listening port in `/proc/net/tcp`, so a stale pid fi
 the wrong process. A killed node is left to its supervisor. If nothing restarts it, the drill does, and
 leaves it running.
 
-If the node's parent is `launch --restart`, the drill waits as long as that parent lives: the delay depends
-on its backoff and on the load, and a second node would take the ports and the directory. Other supervisors,
-such as systemd, get a few seconds.
+If the node's parent is `launch --restart` or `allsource node`, the drill waits as long as that parent
+lives: the delay depends on its backoff and on the load, and a second node would take the ports and the
+directory. Other supervisors, such as systemd, get a few seconds.
 """
 
 from __future__ import annotations
@@ -72,15 +72,17 @@ def _holds(directory: Path, sockets: set[str]) -> bool:
 
 
 def restarter(pid: int) -> int | None:
-    """The process that will start this one again: its parent, if that is a `launch --restart`."""
+    """The process that will start this one again: its parent, if that is a `launch --restart` or the
+    supervisor of a machine."""
     parent = _parent(pid)
     if parent is None:
         return None
     try:
-        words = Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
+        words, own = (Path(f"/proc/{each}/cmdline").read_bytes().split(b"\0") for each in (parent, pid))
     except OSError:
         return None
-    return parent if b"launch" in words and b"--restart" in words else None
+    is_launch = b"launch" in words and b"--restart" in words
+    return parent if is_launch or (b"node" in words and b"--single" in own) else None
 
 
 def _parent(pid: int) -> int | None:

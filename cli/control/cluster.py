@@ -25,8 +25,9 @@ from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.placement import ReplicaSets
 from allsource.config.listening import local_address, local_http_address
 from allsource.config.load import load_settings
+from allsource.config.machines import stored_nodes, with_nodes
 from allsource.config.schema import Settings
-from allsource.config.values import written_address
+from allsource.config.values import AUTO, written_address
 
 READY_TIMEOUT_S = 60.0
 """How long a cluster may take to start on a busy machine. It is reached only when something is wrong."""
@@ -66,11 +67,17 @@ class ControlledNode(Killable, Protocol):
 
 
 def write_config(
-    directory: Path, node_ids: list[str], *, each_node: Mapping[str, str] | None = None, **settings: Any
+    directory: Path,
+    node_ids: list[str],
+    *,
+    each_node: Mapping[str, str] | None = None,
+    processes: int | Mapping[str, int] = 0,
+    **settings: Any,
 ) -> Path:
     """Write `directory/cluster.yaml`: these nodes on free loopback ports, their data in `directory`.
-    `each_node` has further settings of every node."""
-    ports = free_ports(2 * len(node_ids))
+    `each_node` has further settings of every node. `processes` sets that key of every entry, or by id."""
+    counts = dict.fromkeys(node_ids, processes) if isinstance(processes, int) else processes
+    ports = free_ports(2 * len(node_ids), span=max([1, *counts.values()]))
     nodes = [
         {
             "id": node_id,
@@ -78,6 +85,7 @@ def write_config(
             "port": ports.pop(),
             "http_port": ports.pop(),
             "data_dir": str(directory / node_id),
+            **({"processes": counts[node_id]} if counts.get(node_id) else {}),
             **(each_node or {}),
         }
         for node_id in node_ids
@@ -86,6 +94,13 @@ def write_config(
     path.touch(mode=0o600)
     path.write_text(yaml.safe_dump({**settings, "nodes": nodes}, sort_keys=False))
     return path
+
+
+def local_settings(config: Path) -> Settings:
+    """The settings of a cluster on this machine, with the optional nodes that have run here."""
+    settings = load_settings(config)
+    automatic = [entry for entry in settings.machines if entry.processes == AUTO]
+    return with_nodes(settings, [node for entry in automatic for node in stored_nodes(settings, entry)])
 
 
 class ClusterProcess:
@@ -99,7 +114,7 @@ class ClusterProcess:
         a node a millisecond or more."""
         self._poll_s = poll_s
         self.config = config
-        self.settings: Settings = load_settings(config)
+        self.settings = local_settings(config)
         self.is_adopted = nodes is not None
         """Whether another program started the nodes."""
         self._gone: set[str] = set()
@@ -195,7 +210,7 @@ class ClusterProcess:
 
     def read_again(self) -> None:
         """Reload the config file, which may list more nodes."""
-        self.settings = load_settings(self.config)
+        self.settings = local_settings(self.config)
         self.nodes = {**self._own_nodes(), **self.nodes}
 
     def found(self, *node_ids: str) -> None:

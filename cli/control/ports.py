@@ -11,17 +11,20 @@ _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _LOWEST = 10_000
 
 
-def free_ports(count: int) -> list[int]:
-    """Return `count` distinct unused ports outside the ephemeral range.
+def free_ports(count: int, span: int = 1) -> list[int]:
+    """Return `count` distinct unused ports outside the ephemeral range. Each is the first of `span` unused
+    consecutive ports.
 
     `bind(0)` would return ephemeral ports. While a node is down, its peers keep dialling its port. One
     attempt may get that same port as its source, connect to itself, and stop the node from restarting.
     """
-    highest = _first_ephemeral_port() - 1
+    highest = _first_ephemeral_port() - span
     ports: set[int] = set()
     while len(ports) < count:
         port = random.SystemRandom().randint(_LOWEST, highest)
-        if port not in ports and _is_free(port):
+        if all(abs(port - other) >= span for other in ports) and all(
+            map(_is_free, range(port, port + span))
+        ):
             ports.add(port)
     return list(ports)
 

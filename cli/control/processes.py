@@ -27,8 +27,8 @@ _POLL_S = 0.01
 
 
 def node_command(config: Path, node_id: str) -> list[str]:
-    """The command line of one node."""
-    return [sys.executable, "-m", "allsource", "node", str(config), "--id", node_id]
+    """The command line of one node, without the other nodes of its machine."""
+    return [sys.executable, "-m", "allsource", "node", str(config), "--single", "--id", node_id]
 
 
 def die_with_parent() -> bool:
@@ -143,6 +143,10 @@ class NodeProcess:
         """Request a graceful shutdown with SIGTERM. A paused process is resumed to receive it."""
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
+
+    def hang_up(self) -> None:
+        """SIGHUP."""
+        self._signal(signal.SIGHUP)
 
     def pause(self) -> None:
         """SIGSTOP: the process keeps its memory and sockets but does not run."""

@@ -22,6 +22,7 @@ from allsource.config.backends import BACKENDS
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, read_document
 from allsource.config.fields import keys_of
 from allsource.config.load import load_settings
+from allsource.config.machines import process_count
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.postgres.driver import connect, quoted
@@ -112,7 +113,8 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
     each_node = (
         {"listen": LOOPBACK, "http_listen": LOOPBACK} if settings.listen or settings.http_listen else None
     )
-    return write_config(directory, [node.id for node in settings.nodes], each_node=each_node, **keys)
+    counts = {entry.id: entry.processes and process_count(settings, entry) for entry in settings.machines}
+    return write_config(directory, list(counts), each_node=each_node, processes=counts, **keys)
 
 
 def _plain(item: Item) -> Any:

@@ -35,6 +35,13 @@ class ClusterStatus(ClusterView, frozen=True, kw_only=True):
         down = {node.id for node in self.nodes if node.state == DOWN}
         return [part.partition for part in self.partitions if part.owner is None or part.owner in down]
 
+    def machines(self) -> dict[str, list[NodeView]]:
+        """The members by machine, which has the id of its first node."""
+        machines: dict[str, list[NodeView]] = {}
+        for node in self.nodes:
+            machines.setdefault(node.machine or node.id, []).append(node)
+        return machines
+
     def owned_by(self, node_id: str) -> list[int]:
         """The partitions that a node leads."""
         return [part.partition for part in self.partitions if part.owner == node_id]

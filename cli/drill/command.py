@@ -19,13 +19,13 @@ from allsource import __version__
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
-from allsource.cli.control.cluster import ClusterFault, ClusterProcess
+from allsource.cli.control.cluster import ClusterFault, ClusterProcess, local_settings
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.drill.checks import judge
 from allsource.cli.drill.page.document import render
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.report import INTERRUPTED, Report, report_json, round_line, verdict_lines
-from allsource.cli.drill.rounds import KILL, PAUSE, STOP, InjectedFault, run_round
+from allsource.cli.drill.rounds import KILL, KILL_MACHINE, PAUSE, STOP, InjectedFault, run_round
 from allsource.cli.drill.timeline import DrillTimeline, watch_leaders
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.init.files import found_or_temporary_config
@@ -38,6 +38,7 @@ from allsource.cli.targets import DurationOption, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
+from allsource.config.machines import process_count, reserved_nodes, with_nodes
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.printable import pluralize
@@ -132,6 +133,17 @@ def kill_node(**options: Any) -> int:
     return _drill(KILL, **options)
 
 
+@drill.command("kill-machine")
+@_options
+def kill_machine(**options: Any) -> int:
+    """Kill all nodes of a machine at once and restart them.
+
+    A machine is an entry of the config file with its `processes`, and --kill counts machines. Otherwise
+    this is the same as kill-node.
+    """
+    return _drill(KILL_MACHINE, **options)
+
+
 @drill.command("stop-node")
 @_options
 def stop_node(**options: Any) -> int:
@@ -167,7 +179,7 @@ def _run(plan: _DrillOptions, *, as_json: bool) -> int:
         raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
     if plan.page is not None:
         require_writable(plan.page, plan.config)
-    plan, settings, started = _feasible(plan), load_settings(plan.config), datetime.now(UTC)
+    plan, settings, started = _feasible(plan), _settings_of(plan), datetime.now(UTC)
     storage = plan.backend or settings.storage.backend
     report = Report(
         plan.fault.name, len(settings.nodes), plan.seed, storage, plan.within_ms, remark=plan.remark
@@ -182,6 +194,17 @@ def _run(plan: _DrillOptions, *, as_json: bool) -> int:
     finally:
         is_saved = _save_page(plan, report, timeline, settings, started)
     return max(_print_report(report, as_json=as_json), 0 if is_saved else 1)
+
+
+def _settings_of(plan: _DrillOptions) -> Settings:
+    """The settings with the nodes that the drill will find or start for `processes: auto`."""
+    if plan.running:
+        return local_settings(plan.config)
+    settings = load_settings(plan.config)
+    counts = {entry: process_count(settings, entry) for entry in settings.machines}
+    return with_nodes(
+        settings, [node for entry, count in counts.items() for node in reserved_nodes(entry)[:count]]
+    )
 
 
 def _run_on_cluster(plan: _DrillOptions, report: Report, timeline: DrillTimeline) -> None:
@@ -209,7 +232,7 @@ def _save_page(
         "Drill": report.name,
         "Seed": str(plan.seed),
         "Rounds": f"{len(report.rounds):,} of {plan.rounds:,}",
-        "Nodes failed at once": str(plan.victims),
+        f"{'Machines' if plan.fault.hits_machines else 'Nodes'} failed at once": str(plan.victims),
         "Failover limit": "none" if plan.within_ms is None else f"{plan.within_ms:g} ms",
         "Cluster": f"{settings.cluster_name} ({'running' if plan.running else 'temporary'})",
         "Nodes": ", ".join(timeline.nodes),
@@ -242,10 +265,12 @@ def _feasible(plan: _DrillOptions) -> _DrillOptions:
     """Reduce the plan to what the cluster can survive. Raises `UsageError` if no round is possible."""
     settings = load_settings(plan.config)
     spared = losses_survived(settings)
+    unit = "node" if settings.machines == settings.all_nodes else "machine"
+    units = pluralize(len(settings.machines), unit)
     if plan.victims > spared:
         raise click.UsageError(
             f"cluster {settings.cluster_name!r} keeps each partition on {settings.replication_factor} of"
-            f" {pluralize(len(settings.nodes), 'node')}, which survives the loss of {spared},"
+            f" {units}, which survives the loss of {spared},"
             f" not of {plan.victims}"
         )
     if not plan.fault.ends or BACKENDS[plan.backend or settings.storage.backend].survives_restart:
@@ -262,7 +287,7 @@ def _feasible(plan: _DrillOptions) -> _DrillOptions:
         rounds=rounds,
         remark=f"storage in memory: a {plan.fault.past} node loses its Raft votes and log, so it was"
         f" not restarted; ran {rounds} of {pluralize(plan.rounds, 'round')}, because the cluster"
-        f" survives the loss of {spared} of {pluralize(len(settings.nodes), 'node')}",
+        f" survives the loss of {spared} of {units}",
     )
 
 
@@ -292,7 +317,7 @@ async def _perform(plan: _DrillOptions, config: Path, report: Report, timeline: 
 
 def _adopted(config: Path) -> dict[str, Any]:
     try:
-        return {node.id: AdoptedNode(node, config) for node in load_settings(config).nodes}
+        return {node.id: AdoptedNode(node, config) for node in local_settings(config).nodes}
     except LookupError as error:
         raise ClusterFault(str(error)) from error
 

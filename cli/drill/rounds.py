@@ -33,6 +33,8 @@ class InjectedFault:
     """None: the fault is permanent."""
     ends: bool
     """Whether the processes exit, so that healing restarts them."""
+    hits_machines: bool = False
+    """Whether a victim is a machine with all its nodes."""
 
     def permanent(self) -> InjectedFault:
         """The permanent form of this fault, for in-memory storage: a restarted node has lost its Raft votes
@@ -69,6 +71,7 @@ def _resume(cluster: ClusterProcess, victims: Sequence[str]) -> None:
 
 
 KILL = InjectedFault("kill-node", "killed", _kill, _start, ends=True)
+KILL_MACHINE = replace(KILL, name="kill-machine", hits_machines=True)
 STOP = InjectedFault("stop-node", "stopped", _stop, _start, ends=True)
 PAUSE = InjectedFault("pause-node", "paused", _pause, _resume, ends=False)
 
@@ -100,7 +103,11 @@ async def run_round(
     victims: int,
 ) -> Round:
     """One round. Raises `ClusterFault` if the cluster does not come back."""
-    chosen = tuple(sorted(random.sample(cluster.present, victims)))
+    units: dict[str, list[str]] = {}
+    for node_id in cluster.present:
+        unit = cluster.settings.node(node_id).machine_id if fault.hits_machines else node_id
+        units.setdefault(unit, []).append(node_id)
+    chosen = tuple(sorted(node for unit in random.sample(list(units), victims) for node in units[unit]))
     owned = await _owned_by(cluster, chosen)
     injected = writers.now()
     fault.inject(cluster, chosen)

@@ -35,6 +35,7 @@ from allsource.config.listening import (
     local_http_address,
 )
 from allsource.config.load import load_settings
+from allsource.config.machines import nodes_to_run, with_nodes
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.storage.concurrency.event_loop import keep_running
@@ -61,7 +62,10 @@ def launch(file: Path | None, restart: bool, as_json: bool, demo: bool = False) 
     does. Later commands in this directory use that cluster, and the next launch finds its events.
     """
     file = file or found_or_created_config()
-    settings = load_settings(file)
+    listed = load_settings(file)
+    settings = with_nodes(
+        listed, [node for entry in listed.machines for node in nodes_to_run(listed, entry.id)]
+    )
     if restart and not settings.storage.traits.survives_restart:
         raise click.UsageError(
             f"storage is in memory: {guarantee_of(settings).meaning}; leave out --restart"

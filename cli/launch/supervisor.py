@@ -3,7 +3,7 @@
 Each child has one task, which starts it, forwards its output and records its exit. With `restart`, the task
 starts it again with exponential backoff, until it has failed `FAILURES_MAX` times in a row: an error such
 as a port in use or a corrupt directory will not go away. A child whose exit status calls for an operator is
-never restarted. The supervisor reports to a `Display` and prints nothing itself.
+never restarted. The supervisor reports to an `Observer` and prints nothing itself.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -42,8 +42,8 @@ class Child:
     """The supervisor's record of one node."""
 
     node: NodeProcess
-    address: str
-    http_url: str
+    address: str = ""
+    http_url: str = ""
     data_dir: Path | None = None
     """Its data directory, if the backend uses one."""
     state: ChildState = ChildState.STARTING
@@ -116,7 +116,7 @@ class Child:
         self.failures = self.failures + 1 if failed else 0
 
 
-class Display(Protocol):
+class Observer(Protocol):
     """Receives the supervisor's notifications."""
 
     def started(self, child: Child) -> None: ...
@@ -126,19 +126,32 @@ class Display(Protocol):
     def ended(self, child: Child, again_in_s: float | None) -> None:
         """`again_in_s`: the delay before the restart; None if there is no restart."""
 
+    def stopping(self) -> None: ...
+
+
+class Display(Observer, Protocol):
+    """Also receives what `launch` learns from the nodes."""
+
     def ready(self, seconds: float, nodes: Sequence[str]) -> None:
         """All launched nodes that are cluster members are ready."""
 
     def advise(self, line: str) -> None:
         """Show a suggestion to the user."""
 
-    def stopping(self) -> None: ...
-
 
 class Supervisor:
     """Runs the children until `stop` is called, usually by a signal handler."""
 
-    def __init__(self, children: Sequence[Child], display: Display, *, restart: bool) -> None:
+    def __init__(
+        self,
+        children: Sequence[Child],
+        display: Observer,
+        *,
+        restart: bool,
+        gives_up: Callable[[Child], bool] = lambda child: child.is_given_up,
+    ) -> None:
+        """`gives_up` decides whether a child that has exited stays down despite `restart`."""
+        self._gives_up = gives_up
         self.children = list(children)
         self._display = display
         self._restart = restart
@@ -149,6 +162,10 @@ class Supervisor:
         if self._stop.is_set():
             for child in self.children:
                 child.node.kill()
+        self._stop.set()
+
+    def stop_gracefully(self) -> None:
+        """Like `stop`, but a second call changes nothing."""
         self._stop.set()
 
     async def run(self) -> int:
@@ -192,7 +209,7 @@ class Supervisor:
             status = child.exit_status or 0
             # A killed process could not report a reason, so its last line is unrelated.
             self._record_warning(child, child.last_words if status >= 0 else f"killed by signal {-status}")
-            again = self._restart and not child.is_given_up
+            again = self._restart and not self._gives_up(child)
             self._display.ended(child, delay_s if again else None)
             if not again:
                 return

@@ -49,7 +49,7 @@ from allsource.cli.options import (
 from allsource.cli.output import echo_json, echo_table, note, plain_table, say, to_type
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
-from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.membership.plan import has_same_placement, is_within
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
@@ -106,20 +106,15 @@ def apply(file: Path, **how: bool) -> int:
     settings = load_settings(file, as_client=True)
 
     def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
-        return changes.apply(now, changes.members_of(settings), settings.replication_factor)
+        return changes.apply(now, changes.members_of(settings, now), settings.replication_factor)
 
-    nodes = [
-        {
-            "id": node.id,
-            "host": node.host,
-            "port": node.port,
-            "http_port": node.http_port,
-            "zone": node.zone,
-        }
-        for node in settings.nodes
-    ]
-    request = {"members": nodes, "replication_factor": settings.replication_factor}
-    return _run(_Change(file, "apply", request, make, **how))
+    return _run(_Change(file, "apply", {"replication_factor": settings.replication_factor}, make, **how))
+
+
+def _listed(member: Member) -> dict[str, Any]:
+    """A member in the body of `apply`. Older releases reject the field `machine`."""
+    names = ("id", "host", "port", "http_port", "zone", *(["machine"] if member.machine else []))
+    return {name: getattr(member, name) for name in names}
 
 
 @cluster.command()
@@ -347,9 +342,12 @@ def _commit(change: _Change, approved: _Plan) -> int:
 
 async def _make(change: _Change, before: ClusterMap) -> int:
     """Apply the change if the map has not changed since the plan. Returns the version to wait for."""
+    body = {"map_version": before.version, **change.request}
+    if change.name == "apply":
+        body["members"] = list(map(_listed, changes.members_of(change.settings, before)))
     async with ClusterApi(change.settings, change.founding_id) as api:
         await api.map()  # learns the addresses of members that the file lacks
-        made = await api.change(change.name, {"map_version": before.version, **change.request})
+        made = await api.change(change.name, body)
     return made.version
 
 

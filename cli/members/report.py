@@ -155,6 +155,8 @@ def head(now: ChangeProgress) -> str:
     newest = now.newest
     changes = "healthy" if now.is_done else "changes are in progress"
     members = pluralize(len(newest.nodes), "member")
+    if len(machines := newest.machines()) < len(newest.nodes):
+        members += f" on {pluralize(len(machines), 'machine')}"
     who = f"cluster {newest.cluster!r}: {members}, version {newest.map_version} of the map"
     return f"{who}; {'; '.join(problems(now)) or changes}"
 
@@ -291,7 +293,10 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
         "settled": now.is_done and not problems(now),
         "without_owner": newest.ownerless(),
         "without_copy": now.without_copy,
-        "members": [_member_json(row) for row in member_rows(now)],
+        "members": [
+            _member_json(row, node.machine)
+            for row, node in zip(member_rows(now), newest.nodes, strict=True)
+        ],
         "moves": [
             {
                 "partition": move.partition,
@@ -304,6 +309,8 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
     }
 
 
-def _member_json(row: Sequence[str]) -> Mapping[str, Any]:
+def _member_json(row: Sequence[str], machine: str) -> Mapping[str, Any]:
     fields: dict[str, Any] = dict(zip(MEMBER_COLUMNS, row, strict=True))
+    if machine:
+        fields["machine"] = machine
     return {**fields, "copies": int(fields["copies"]), "leads": int(fields["leads"])}

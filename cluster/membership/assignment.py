@@ -4,10 +4,10 @@ The result depends only on the arguments, so the plan that an operator is shown 
 goals, in order of priority:
 
 1. A departed member hosts nothing. Each partition has as many replicas as the replication factor, or as
-   there are members if that is fewer.
+   there are machines if that is fewer. No two of them share a machine.
 2. The replicas of a partition are spread as evenly as possible over the zones: no two share a zone while
    there are enough zones.
-3. Replica counts differ by at most one between members, unless the zones force more.
+3. Replica counts differ by at most one between members, unless machines or zones force more.
 4. As few replicas as possible are copied: adding an eighth member moves 12 of the 96, where a fresh
    placement would move 57. (After several uneven losses it may be one or two above the minimum.)
 5. The numbers of partitions for which each member is the preferred leader differ by at most one. This step
@@ -23,8 +23,8 @@ copy (the replica was new on its node), then one that spares the preferred leade
 until its successor is ready, and then one whose other replicas share the fewest partitions with the
 receiver, so that two lost nodes have few partitions in common.
 
-The map's own partition is assigned last and separately, to at most `CONTROL_VOTERS_MAX` members spread over
-the zones.
+The map's own partition is assigned last and separately, to at most `CONTROL_VOTERS_MAX` members on
+different machines, spread over the zones.
 
 It takes 1 to 2 ms for 32 partitions, and 0.1 to 0.3 s for a thousand.
 """
@@ -43,28 +43,40 @@ Rows = tuple[tuple[str, ...], ...]
 partition."""
 
 
-def found(members: Mapping[str, str], partitions: int, replication_factor: int) -> Rows:
-    """The rows of a new cluster. `members` maps each node id to its zone, in the order of the map. A node
-    with an empty zone counts as a zone of its own."""
+def found(
+    members: Mapping[str, str],
+    partitions: int,
+    replication_factor: int,
+    machines: Mapping[str, str] | None = None,
+) -> Rows:
+    """The rows of a new cluster. `members` maps each node id to its zone, in the order of the map. A
+    machine with an empty zone counts as a zone of its own. `machines` has the nodes that share a machine
+    (`Member.machine`)."""
     dealt = replica_sets(tuple(members), partitions, replication_factor)
-    return assign((*dealt, ()), members, replication_factor)
+    return assign((*dealt, ()), members, replication_factor, machines)
 
 
-def assign(rows: Sequence[Sequence[str]], members: Mapping[str, str], replication_factor: int) -> Rows:
+def assign(
+    rows: Sequence[Sequence[str]],
+    members: Mapping[str, str],
+    replication_factor: int,
+    machines: Mapping[str, str] | None = None,
+) -> Rows:
     """The rows after a change. `rows` are the current ones; `members` are the nodes that may host replicas,
     as in `found`."""
     *partitions, control = rows
-    deal = _Assignment(partitions, members, replication_factor)
+    machine_of = {node: (machines or {}).get(node) or node for node in members}
+    deal = _Assignment(partitions, members, machine_of, replication_factor)
     deal.fill()
     deal.level()
-    votes = _Assignment([control], members, control_voters(len(members)))
+    votes = _Assignment([control], members, machine_of, control_voters(len(set(machine_of.values()))))
     votes.fill()
     return (*_with_owners(deal.rows, members), tuple(votes.rows[0]))
 
 
-def control_voters(members: int) -> int:
+def control_voters(machines: int) -> int:
     """How many members vote in the map's partition. Four would tolerate no more failures than three."""
-    return 3 if members == 4 else min(members, CONTROL_VOTERS_MAX)
+    return 3 if machines == 4 else min(machines, CONTROL_VOTERS_MAX)
 
 
 _SEVERAL = 64
@@ -74,12 +86,19 @@ _SEVERAL = 64
 class _Assignment:
     """The rows being changed, with the load of each member."""
 
-    def __init__(self, rows: Sequence[Sequence[str]], members: Mapping[str, str], size: int) -> None:
+    def __init__(
+        self,
+        rows: Sequence[Sequence[str]],
+        members: Mapping[str, str],
+        machine_of: Mapping[str, str],
+        size: int,
+    ) -> None:
         self.rows = [[node for node in row if node in members] for row in rows]
         self._before = [frozenset(row) for row in rows]
         # no real zone starts with a space
-        self._zone = {node: zone or f" {node}" for node, zone in members.items()}
-        self._size = min(size, len(members))
+        self._zone = {node: zone or f" {machine_of[node]}" for node, zone in members.items()}
+        self._machine = machine_of
+        self._size = min(size, len(set(machine_of.values())))
         self._load = dict.fromkeys(members, 0)
         self._shared = {(member, other): 0 for member in members for other in members}
         """How many partitions two members have in common."""
@@ -90,6 +109,8 @@ class _Assignment:
     def fill(self) -> None:
         """Give each row the right number of replicas, spread over the zones."""
         for row in self.rows:
+            while twins := self._twins(row):
+                self._drop(row, max(twins, key=lambda node: (self._load[node], row.index(node))))
             while len(row) > self._size or self._is_crowded(row):
                 self._drop(row, self._surplus(row))
         while short := [p for p, row in enumerate(self.rows) if len(row) < self._size]:
@@ -105,10 +126,20 @@ class _Assignment:
 
     # -- choosing a replica
 
+    def _twins(self, row: Sequence[str]) -> list[str]:
+        """The nodes of a row that share a machine."""
+        machines = [self._machine[node] for node in row]
+        return [node for node in row if machines.count(self._machine[node]) > 1]
+
+    def _free(self, row: Sequence[str]) -> list[str]:
+        """The nodes whose machine has no replica of the row."""
+        used = {self._machine[node] for node in row}
+        return [node for node, machine in self._machine.items() if machine not in used]
+
     def _is_crowded(self, row: Sequence[str]) -> bool:
         """Whether a replica could go to a zone that has at least two fewer of this row."""
         zones = self._zones(row)
-        free = [zones[zone] for node, zone in self._zone.items() if node not in row]
+        free = [zones[self._zone[node]] for node in self._free(row)]
         return bool(free) and max(zones.values(), default=0) > min(free) + 1
 
     def _surplus(self, row: Sequence[str]) -> str:
@@ -138,7 +169,7 @@ class _Assignment:
     def _choices(self, row: Sequence[str]) -> list[str]:
         """The nodes that may fill a gap: those in the zones with the fewest replicas of the row."""
         zones = self._zones(row)
-        free = [node for node in self._load if node not in row]
+        free = self._free(row)
         least = min(zones[self._zone[node]] for node in free)
         return [node for node in free if zones[self._zone[node]] == least]
 
@@ -164,7 +195,10 @@ class _Assignment:
                 yield copied, giver == row[0], self._in_common(taker, row), partition
 
     def _keeps_spread(self, row: Sequence[str], giver: str, taker: str) -> bool:
-        """Whether replacing the giver with the taker keeps the row as well spread over the zones."""
+        """Whether replacing the giver with the taker keeps the row on different machines, and as well
+        spread over the zones."""
+        if any(self._machine[node] == self._machine[taker] for node in row if node != giver):
+            return False
         left, entered = self._zone[giver], self._zone[taker]
         if left == entered:
             return True

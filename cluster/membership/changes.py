@@ -49,7 +49,7 @@ def by_id(node: str) -> tuple[list[tuple[str, int]], str]:
 def founding_map(settings: Settings) -> ClusterMap:
     """Version 0. The order of the nodes in the file does not matter."""
     members = _in_order(members_of(settings))
-    rows = found(_zones(members), settings.partitions, settings.replication_factor)
+    rows = found(_zones(members), settings.partitions, settings.replication_factor, _machines(members))
     return ClusterMap(
         version=0,
         cluster_id=settings.cluster_id,
@@ -60,9 +60,15 @@ def founding_map(settings: Settings) -> ClusterMap:
     )
 
 
-def members_of(settings: Settings) -> list[Member]:
-    """The nodes of a config file, as members."""
-    return [Member(node.id, node.host, node.port, node.http_port, node.zone) for node in settings.nodes]
+def members_of(settings: Settings, now: ClusterMap | None = None) -> list[Member]:
+    """The nodes of a config file, as members. Its optional nodes count if they are members of `now`."""
+    staying = (
+        {member.id for member in now.members if member.state is not MemberState.LEAVING} if now else ()
+    )
+    return [
+        Member(node.id, node.host, node.port, node.http_port, node.zone, machine=node.machine)
+        for node in (*settings.nodes, *(node for node in settings.optional_nodes if node.id in staying))
+    ]
 
 
 def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) -> ClusterMap:
@@ -212,7 +218,7 @@ def _next(
         raise InvalidRequest("the last member cannot leave; to shut the cluster down, stop its node")
     _check_members(following.members)
     rows = [now.nodes_of(partition) for partition in range(len(now.replicas))]
-    dealt = now.with_rows(assign(rows, _zones(staying), factor))
+    dealt = now.with_rows(assign(rows, _zones(staying), factor, _machines(staying)))
     return changed(following, replication_factor=factor, replicas=dealt.replicas)
 
 
@@ -253,6 +259,10 @@ def _in_order(members: Iterable[Member]) -> tuple[Member, ...]:
 
 def _zones(members: Iterable[Member]) -> dict[str, str]:
     return {member.id: member.zone for member in members}
+
+
+def _machines(members: Iterable[Member]) -> dict[str, str]:
+    return {member.id: member.machine for member in members}
 
 
 def _without(now: ClusterMap, node: str) -> list[Member]:

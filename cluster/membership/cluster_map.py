@@ -54,6 +54,9 @@ class Member:
     replica_id: str = ""
     """The id of its data directory (`Identity`). Empty until the node has joined."""
     state: MemberState = MemberState.MEMBER
+    machine: str = ""
+    """The id of the first node of its machine, if that is another node (`config.machines`). No two replicas
+    of a partition share a machine."""
 
 
 @dataclass(frozen=True, slots=True)

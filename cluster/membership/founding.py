@@ -33,12 +33,14 @@ def founding_terms(founding: ClusterMap, restored: str) -> dict[str, str]:
     """What all founders must agree on. `restored`: the digest that a restore recorded, or empty.
 
     Addresses are left out: they decide no placement, and nodes may reach each other by different ones."""
+    further = ", ".join(member.id for member in founding.members if member.machine)
     return {
         "nodes": ", ".join(member.id for member in founding.members),
         "partitions": str(founding.partitions),
         "replication_factor": str(founding.replication_factor),
         "zones": ", ".join(f"{member.id}={member.zone}" for member in founding.members if member.zone),
         "restored": restored,
+        **({"processes": further} if further else {}),
     }
 
 
@@ -50,11 +52,11 @@ def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[
     """
     if not ours or (theirs and theirs.get("nodes") != ours["nodes"]):
         return ""
-    for name in ("partitions", "replication_factor", "zones"):
-        if theirs and theirs.get(name) != ours[name]:
+    for name in ("partitions", "replication_factor", "zones", "processes"):
+        if theirs and theirs.get(name) != ours.get(name):
             return (
                 f"the files of the founders {node} and {peer} differ in `{name}`. Start all founders with "
-                f"the same file; {node} has {ours[name] or 'none'}, and {peer} has "
+                f"the same file; {node} has {ours.get(name) or 'none'}, and {peer} has "
                 f"{theirs.get(name) or 'none'}"
             )
     if theirs.get("restored", "") == ours["restored"]:

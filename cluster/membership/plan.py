@@ -92,10 +92,12 @@ def has_same_placement(cluster_map: ClusterMap, other: ClusterMap) -> bool:
 
 
 def _settings(cluster: ClusterMap) -> dict[str, object]:
-    """What an operator chooses: each staying member's address and zone, and the replication factor."""
+    """What an operator chooses: each staying member's address, zone and machine, and the factor."""
     staying = _staying(cluster)
     chosen = {
-        member.id: (Endpoint.of(member), member.zone) for member in cluster.members if member.id in staying
+        member.id: (Endpoint.of(member), member.zone, member.machine)
+        for member in cluster.members
+        if member.id in staying
     }
     return {**chosen, "replication factor": cluster.replication_factor}  # no id contains a space
 

@@ -43,6 +43,9 @@ class NodeView(Status, frozen=True, kw_only=True):
         "member"
     )
     zone: str = ""
+    machine: Annotated[
+        str, Meta(description="The first node of the member's machine. Empty for that node itself.")
+    ] = ""
     yields: Annotated[bool, Meta(description="The member is handing its leaderships to other nodes.")]
     damaged: Annotated[
         tuple[int, ...], Meta(description="The partitions whose replica on the member is corrupt.")

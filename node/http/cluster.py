@@ -64,6 +64,9 @@ class ListedMember(msgspec.Struct, forbid_unknown_fields=True):
     port: _Port
     http_port: _Port
     zone: str = ""
+    machine: Annotated[
+        str, msgspec.Meta(description="The first node of its machine, if that is another node.")
+    ] = ""
 
 
 class Newcomer(ListedMember, forbid_unknown_fields=True, kw_only=True):
@@ -297,16 +300,25 @@ def _affected_members(asked: msgspec.Struct) -> str:
 
 def _member(listed: ListedMember, replica_id: str = "") -> Member:
     """The member that a body describes, validated like a node in the config file."""
-    for key, setting in fields_of(NodeSettings).items():
+    settings = fields_of(NodeSettings)
+    for key, setting in {**settings, "machine": settings["id"]}.items():
         text = str(getattr(listed, key, ""))
-        if text or (hasattr(listed, key) and key != "zone"):
+        if text or (hasattr(listed, key) and key not in ("zone", "machine")):
             try:
                 setting.kind.parse(text)
             except ValueError:
                 raise InvalidRequest(
                     f"{key}: found {text[:100]!r}; allowed: {setting.kind.allowed}"
                 ) from None
-    return Member(listed.id, listed.host, listed.port, listed.http_port, listed.zone, replica_id)
+    return Member(
+        listed.id,
+        listed.host,
+        listed.port,
+        listed.http_port,
+        listed.zone,
+        replica_id,
+        machine=listed.machine,
+    )
 
 
 def _answer(request: web.Request, cluster_map: ClusterMap) -> web.Response:

@@ -369,7 +369,7 @@ def test_missing_keys_are_named_with_what_they_need(faults: Faults) -> None:
             1,
             "nodes",
             "missing; allowed: a list of nodes, each with id, host, port, http_port, data_dir, zone, "
-            "listen, http_listen",
+            "listen, http_listen, processes",
         ),
         Fault(
             1, "secret", "missing; allowed: 8 to 1024 characters of UTF-8, or {env: NAME}, or {file: PATH}"

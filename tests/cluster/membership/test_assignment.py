@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Mapping
+from random import Random
 
 import pytest
 from hypothesis import given
@@ -184,3 +185,41 @@ def test_the_control_partition_moves_as_rarely_as_possible() -> None:
     assert assign(rows, members(4), 3)[-1] == ("n1", "n2", "n3"), "a fourth voter would help nobody"
     assert assign(rows, members(5), 3)[-1] == ("n1", "n2", "n3", "n4", "n5")
     assert assign(rows, {"n2": "", "n3": "", "n7": ""}, 3)[-1] == ("n2", "n3", "n7")
+
+
+def processes(counts: Mapping[str, int]) -> dict[str, str]:
+    """The machine of each node, for machines with these numbers of processes."""
+    return {
+        f"{machine}-{number + 1}" if number else machine: machine
+        for machine, count in counts.items()
+        for number in range(count)
+    }
+
+
+@given(histories(ZONES[:3]), st.randoms(use_true_random=False))
+def test_no_two_replicas_share_a_machine(
+    history: tuple[int, int, list[dict[str, str]]], random: Random
+) -> None:
+    partitions, factor, steps = history
+    rows: Rows = ()
+    for zones in steps:
+        machines = processes({machine: random.randint(1, 4) for machine in zones})
+        now = {node: zones[machine] for node, machine in machines.items()}
+        rows = assign(rows, now, factor, machines) if rows else found(now, partitions, factor, machines)
+        sizes = [*[min(factor, len(zones))] * partitions, control_voters(len(zones))]
+        for row, size in zip(rows, sizes, strict=True):
+            hosts = tuple({machines[node] for node in row})
+            assert len(row) == len(hosts) == size
+            assert replicas_per_zone(hosts, zones) == best_zone_spread(zones, size)
+        assert assign(rows, now, factor, machines) == rows
+
+
+@pytest.mark.parametrize("count", [2, 4, 8])
+def test_more_processes_divide_the_replicas_of_their_machine(count: int) -> None:
+    machines = processes(dict.fromkeys(members(3), count))
+    among = dict.fromkeys(machines, "")
+    before = found(members(3), 48, 3)
+    for rows in (assign(before, among, 3, machines), found(among, 48, 3, machines)):
+        assert set(kept(rows, among)) == {48 // count}
+        assert is_even(owned(rows, among))
+    assert copied(before, assign(before, among, 3, machines)) == 3 * (48 - 48 // count)

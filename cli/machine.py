@@ -1,0 +1,132 @@
+"""Supervises the nodes of one machine: `allsource node` for an entry with `processes`.
+
+Each node is a child process, which the kernel kills if the supervisor dies. A node that exits is restarted
+with backoff, for as long as the supervisor runs, as systemd would restart a single node. A node whose exit
+status calls for an operator stays down while the others continue, because they hold other partitions.
+
+The nodes' output passes through the supervisor's own log, so a blocked standard error stops nobody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cli.control.adopted import listener
+from allsource.cli.control.processes import NodeProcess, node_command
+from allsource.cli.launch.supervisor import Child, Supervisor
+from allsource.config.listening import listen_address
+from allsource.config.schema import NodeSettings, Settings
+from allsource.node.observe.logging import node_log
+from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_SYNC_FAILED
+
+_NEEDS_OPERATOR = (EXIT_SYNC_FAILED, EXIT_STORAGE, 2, EXIT_LEFT)
+"""The statuses that a restart does not cure, the gravest first. 2 means invalid settings."""
+_POLL_S = 0.2
+
+
+def supervise(
+    settings: Settings,
+    file: Path,
+    nodes: Sequence[NodeSettings],
+    options: Sequence[str],
+    warnings: Sequence[str],
+) -> int:
+    """Run the nodes until a signal arrives or none is left, and return the exit status. Each node's command
+    gets `options`. `warnings` are logged first."""
+    with node_log(settings.log, nodes[0].id) as log:
+        log = log.bind(process="supervisor")
+        for sentence in warnings:
+            log.warning(sentence)
+        children = [
+            Child(NodeProcess(node.id, [*node_command(file, node.id), *options], output=subprocess.PIPE))
+            for node in nodes
+        ]
+        is_requested = asyncio.run(_run(settings, nodes, children, log)) == 0
+    statuses = {child.exit_status for child in children}
+    reported = (EXIT_SYNC_FAILED,) if is_requested else _NEEDS_OPERATOR
+    return next((status for status in reported if status in statuses), 0)
+
+
+async def _run(
+    settings: Settings, nodes: Sequence[NodeSettings], children: Sequence[Child], log: FilteringBoundLogger
+) -> int:
+    supervisor = Supervisor(
+        children, _Log(log), restart=True, gives_up=lambda child: child.exit_status in _NEEDS_OPERATOR
+    )
+
+    def reload() -> None:
+        for child in children:
+            child.node.hang_up()
+
+    loop = asyncio.get_running_loop()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, supervisor.stop)
+    # SIGHUP means what it means to a single node (`node.daemon`).
+    if settings.auth.users_file or settings.tls.is_on:
+        loop.add_signal_handler(signal.SIGHUP, reload)
+    elif signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        loop.add_signal_handler(signal.SIGHUP, supervisor.stop_gracefully)
+    announcing = asyncio.create_task(_announce(settings, nodes, children, log))
+    try:
+        return await supervisor.run()
+    finally:
+        announcing.cancel()
+
+
+async def _announce(
+    settings: Settings, nodes: Sequence[NodeSettings], children: Sequence[Child], log: FilteringBoundLogger
+) -> None:
+    """Report once that all nodes listen, except those that the cluster has removed.
+
+    This does not wait for a quorum, or the first machine of a cluster could never finish starting.
+    """
+    for node, child in zip(nodes, children, strict=True):
+        host, port = listen_address(settings, node)
+        while not (child.has_left or (child.is_up and listener(port, host) == child.node.pid)):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+    if running := [child.id for child in children if not child.has_left]:
+        log.info("all nodes of this machine are listening", nodes=" ".join(running))
+        _notify_ready()
+
+
+def _notify_ready() -> None:
+    """Tell a service manager that asked for it (sd_notify(3)). `@` begins an abstract socket's name."""
+    if path := os.environ.get("NOTIFY_SOCKET"):
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+            manager.setblocking(False)
+            manager.sendto(b"READY=1", f"\0{path[1:]}" if path.startswith("@") else path)
+
+
+class _Log:
+    """Writes what the supervisor reports to the log."""
+
+    def __init__(self, log: FilteringBoundLogger) -> None:
+        self._log = log
+
+    def started(self, child: Child) -> None:
+        self._log.info("started a node", node=child.id, pid=child.node.pid)
+
+    def said(self, child: Child, line: str) -> None:
+        print(line, file=sys.stderr)  # `node_log` has replaced the stream with one that never blocks
+
+    def ended(self, child: Child, again_in_s: float | None) -> None:
+        log = self._log.bind(node=child.id, status=child.exit_status)
+        if again_in_s is not None:
+            log.warning("a node has exited; restarting it", in_s=round(again_in_s, 1))
+        elif child.has_left:
+            log.info("the cluster has removed a node; its data directory can be deleted")
+        else:
+            log.error("a node has exited and stays down; correct the cause, then restart `allsource node`")
+
+    def stopping(self) -> None:
+        self._log.info("stopping all nodes of this machine")
