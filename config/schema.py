@@ -47,8 +47,10 @@ from allsource.config.values import (
     file_of,
 )
 
-NODES_MAX = 15
-"""Heartbeats and connections grow with the square of the node count. The largest tested cluster has 8."""
+NODES_MAX = 64
+"""Every node exchanges heartbeats with every other, so its idle cost grows with the node count."""
+REPLICAS_MAX = 15
+"""A leader sends every entry to each replica. Releases 0.2 and 0.3 have the same bound."""
 
 _DAY_MS = 86_400_000
 
@@ -386,7 +388,7 @@ class Settings:
     """The number of logs that streams are hashed into. More partitions spread more evenly over many nodes,
     and each has a small overhead. The placement of every event depends on it, so it cannot change."""
 
-    replication_factor: Annotated[int, Count(1, NODES_MAX)]
+    replication_factor: Annotated[int, Count(1, REPLICAS_MAX)]
     """Replicas per partition, an odd number: 1 survives no failure, 3 survive one, 5 survive two. Default:
     3, or the number of machines if there are fewer (see `default_replication_factor`)."""
 
@@ -411,7 +413,7 @@ class Settings:
     auth: AuthSettings = AuthSettings()
     log: LogSettings = LogSettings()
     nodes: tuple[NodeSettings, ...]
-    """1 to 15 nodes, in any order. Partitions are assigned in the natural order of the ids (n2 before n10).
+    """1 to 64 nodes, in any order. Partitions are assigned in the natural order of the ids (n2 before n10).
     """
 
     optional_nodes: tuple[NodeSettings, ...] = field(default=(), repr=False)

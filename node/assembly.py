@@ -19,7 +19,7 @@ from functools import partial
 from aiohttp import web
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.budgets.descriptors import Caps, caps_for
+from allsource.cluster.budgets.descriptors import Caps, caps_for, with_growth
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.membership.addresses import AddressBook, Endpoint
 from allsource.cluster.membership.changes import members_of
@@ -91,10 +91,6 @@ def clock_us() -> int:
 def wall_us() -> int:
     """Microseconds since 1970. Used only for event timestamps."""
     return time.time_ns() // 1000
-
-
-PEERS_EXPECTED = 15
-"""File descriptors are reserved for at least this many members, because a cluster can grow."""
 
 
 class Parts:
@@ -196,9 +192,9 @@ class Parts:
         )
         self.links: PeerLinks = self._build_links()
 
-        caps = caps_for(
-            resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes))
-        )
+        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        members = max(len(settings.nodes), len(bootstrap.map.members))
+        caps = caps_for(descriptors, with_growth(members, descriptors))
         admission = Admission(
             self._shares, self._accounts, clock_us, self._instruments.refused, self._audit
         )
@@ -293,6 +289,7 @@ class Parts:
                 deletion_refusal=self._formats.deletion_refusal,
                 format_4_refusal=self._formats.format_4_refusal,
                 ordering_refusal=self._formats.ordering_refusal,
+                growth_refusal=self._formats.growth_refusal,
             )
         )
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from allsource.config.schema import NODES_MAX
 from allsource.storage.files.descriptors import database_files
 from allsource.storage.model.errors import AllsourceError
 
@@ -29,6 +30,7 @@ UNAUTHENTICATED_MAX = 256
 """More concurrent connections than these indicate a bug or an attack."""
 
 _EACH_MIN = 16
+_NODES_RESERVED_MIN = 15
 
 
 class TooFewDescriptors(AllsourceError):
@@ -60,6 +62,13 @@ def caps_for(descriptors: int, nodes: int) -> Caps:
             "more (ulimit -n, or LimitNOFILE= in systemd)"
         )
     return Caps(http, clients, unauthenticated)
+
+
+def with_growth(nodes: int, descriptors: int) -> int:
+    """The number of nodes to reserve descriptors for, because a cluster can grow while a node runs. That is
+    the largest cluster if it takes less than a fifth of the descriptors, as it does from 4096 on."""
+    affordable = descriptors // (5 * PER_PEER)
+    return max(nodes, _NODES_RESERVED_MIN, min(NODES_MAX, affordable))
 
 
 def wanted(soft: int, hard: int, unlimited: int) -> int:

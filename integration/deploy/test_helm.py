@@ -34,7 +34,7 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
         (("insecure=true",), "image.repository"),
         (SECURE[:2], "users.existingSecret"),
         ((*INSECURE, "replicas=0"), "replicas"),
-        ((*INSECURE, "replicas=16"), "replicas"),
+        ((*INSECURE, "replicas=65"), "replicas"),
         ((*INSECURE, "replicaCount=3"), "replicaCount"),
         ((*INSECURE, "zones={a,b}"), "zones"),
         ((*INSECURE, "zones={a,b,c/d}"), "zones"),

@@ -3,6 +3,9 @@
 Until a store has deletions, a node of release 0.2 may be a member, and blocks all deletion. From then on,
 such a node is refused instead. Labels do the same with release 0.3. What each member could read at its
 newest known start is stored, so a member that is down blocks nothing if it was upgraded before it stopped.
+
+The log format also identifies the releases that allow only 15 members, so a larger cluster excludes them in
+the same way.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_
 from allsource.storage.model.errors import Unavailable, UpgradeRequired
 
 ASK_TIMEOUT_MS = 1_000
+OLD_NODES_MAX = 15
+"""The most members that releases 0.2 and 0.3 allow."""
 _KEY = "log_formats"
 
 
@@ -55,6 +60,12 @@ class MemberFormats:
         """Why no ordered read may be served now, or None if it may. A member of an earlier release ignores
         the timestamp that an append carries, and can lead a partition between two reads."""
         return self._refusal(FORMAT_WITH_LABELS, "an ordered read", "read")
+
+    def growth_refusal(self, members: int) -> UpgradeRequired | None:
+        """Why the cluster must not grow to this many members now, or None if it may."""
+        if members <= OLD_NODES_MAX:
+            return None
+        return self._refusal(FORMAT_WITH_LABELS, f"a cluster of more than {OLD_NODES_MAX} nodes", "changed")
 
     def _refusal(self, log_format: int, what: str, effect: str) -> UpgradeRequired | None:
         if self._stored_format() >= log_format:
@@ -98,8 +109,20 @@ class MemberFormats:
 
     def check(self, peer: str, start: Start, reports: Reports) -> None:
         """See `FormatCheck.check`."""
-        if _own_report(start, reports).log_format < (needed := self._stored_format()):
-            raise ProtocolError("version", _too_old(peer, needed))
+        if reason := self._exclusion(peer, _own_report(start, reports).log_format, self._stored_format()):
+            raise ProtocolError("version", reason)
+
+    def _exclusion(self, node: str, log_format: int, needed: int) -> str:
+        """Why a node that reads up to `log_format` cannot be a member; empty if it can."""
+        if log_format < needed:
+            return _too_old(node, needed)
+        members = len({node, *(member.id for member in self._bootstrap.map.members)})
+        if log_format < FORMAT_WITH_LABELS and members > OLD_NODES_MAX:
+            return (
+                f"node {node} runs a version that allows {OLD_NODES_MAX} nodes, and with it this cluster "
+                f"has {members}; upgrade allsource on {node} and start it again"
+            )
+        return ""
 
     def learn(self, start: Start, reports: Reports) -> None:
         """See `FormatCheck.learn`."""
@@ -131,7 +154,8 @@ class MemberFormats:
 
     async def check_newcomer(self, node: str, log_format: int, peers: Peers) -> None:
         """Raise `UpgradeRequired` for a newcomer that reads up to `log_format`, if any member that responds
-        has stored a newer one. This node may host none of their partitions."""
+        has stored a newer one, or if the cluster is too large for it. This node may host none of their
+        partitions."""
 
         async def stored_format(peer: str) -> int:
             pending = PendingResult()
@@ -146,8 +170,8 @@ class MemberFormats:
         if needed <= log_format < FORMAT_WITH_LABELS:
             others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]
             needed = max(await asyncio.gather(*map(stored_format, others)), default=needed)
-        if needed > log_format:
-            raise UpgradeRequired(_too_old(node, needed), nodes=[node])
+        if reason := self._exclusion(node, log_format, needed):
+            raise UpgradeRequired(reason, nodes=[node])
 
 
 def _format_with(*, deletions: bool, labels: bool) -> int:

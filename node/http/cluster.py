@@ -22,7 +22,7 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.protocol.log_formats import format_in
 from allsource.config.fields import fields_of
-from allsource.config.schema import NODES_MAX, NodeSettings
+from allsource.config.schema import REPLICAS_MAX, NodeSettings
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.activity.report import ClusterActivity
 from allsource.node.http.bodies import MSGPACK, read_body
@@ -34,10 +34,17 @@ from allsource.node.http.queries import Query
 from allsource.node.http.responses import JSON_TYPE, VALUE_TYPES, answer, respond
 from allsource.node.observe.audit import Audit
 from allsource.node.reconcile.controller import Controller
-from allsource.storage.model.errors import DiskFull, InvalidRequest, MapChanged, NoOwner, OutcomeUnknown
+from allsource.storage.model.errors import (
+    DiskFull,
+    InvalidRequest,
+    MapChanged,
+    NoOwner,
+    OutcomeUnknown,
+    UpgradeRequired,
+)
 
 CHANGE_BYTES_MAX = 64 << 10
-"""Twice the size of fifteen members with the longest allowed names."""
+"""Twice the size of `NODES_MAX` members with the longest allowed names."""
 ACTIVITY_EFFORT = 32 << 10
 """The cost of a complete activity report in bytes parsed: two of them per loop iteration."""
 
@@ -47,7 +54,7 @@ OldNodeCheck = Callable[[str, int], Awaitable[None]]
 
 
 _Factor = Annotated[
-    int, msgspec.Meta(ge=1, le=NODES_MAX, description="The number of replicas of each partition.")
+    int, msgspec.Meta(ge=1, le=REPLICAS_MAX, description="The number of replicas of each partition.")
 ]
 _Port = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": 65_535})]
 _Name = Annotated[str, msgspec.Meta(extra_json_schema={"pattern": "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"})]
@@ -144,7 +151,7 @@ def _membership_change(route: str, name: str, body: type, example: dict[str, Any
         route,
         name,
         {200: Returns("The new cluster map. Replicas move in the background.", ClusterMap)},
-        errors=(*NEEDS_LEADER, DiskFull, MapChanged, OutcomeUnknown),
+        errors=(*NEEDS_LEADER, DiskFull, MapChanged, OutcomeUnknown, UpgradeRequired),
         body=body,
         example=example,
         role="admin",

@@ -94,11 +94,14 @@ class Controller:
         *,
         read_bytes_per_s: int,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
+        growth_refusal: Callable[[int], AllsourceError | None] = lambda members: None,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
-        `locate` returns where a member listens."""
+        `locate` returns where a member listens. `growth_refusal` returns why the cluster may not grow to
+        that many members."""
         self._locate = locate
+        self._growth_refusal = growth_refusal
         self._highest_generation = highest_generation
         self._submit = submit
         self._reconciler = reconciler
@@ -127,8 +130,9 @@ class Controller:
         `make` may be called several times, and returns its argument if there is nothing to change.
         `expected` is the version that the change was planned for.
 
-        Raises `MapChanged` if that version is no longer the newest, and `InvalidRequest` if the new
-        addresses would cut off a majority. Errors of `make` and of the append propagate.
+        Raises `MapChanged` if that version is no longer the newest, `InvalidRequest` if the new addresses
+        would cut off a majority, and `UpgradeRequired` if a member's release does not allow so many
+        members. Errors of `make` and of the append propagate.
         """
         for _ in range(ATTEMPTS_MAX):
             newest = await self._newest()
@@ -143,6 +147,9 @@ class Controller:
             if changed == base:
                 return newest
             self._check_addresses(base, changed)
+            size = len(changed.members)
+            if size > len(base.members) and (refusal := self._growth_refusal(size)) is not None:
+                raise refusal
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
                 self._reconciler.heard(changed)

@@ -123,6 +123,8 @@ class ReplicaContext(NamedTuple):
     """The same for a feature of log format 4 (`MemberFormats.format_4_refusal`)."""
     ordering_refusal: Callable[[], AllsourceError | None] = lambda: None
     """Why no ordered read may be served now (`MemberFormats.ordering_refusal`)."""
+    growth_refusal: Callable[[int], AllsourceError | None] = lambda members: None
+    """Why the cluster may not grow to this many members now (`MemberFormats.growth_refusal`)."""
 
     def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
@@ -192,6 +194,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         highest_generation(state for partition, state in states.items() if partition != present.control),
         read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
         locate=map_store.locate,
+        growth_refusal=context.growth_refusal,
     )
     retention = Retention(
         storage,

@@ -148,11 +148,11 @@ def test_a_drill_of_a_cluster_for_several_machines_stays_on_loopback(tmp_path):
 @pytest.mark.parametrize(
     "options",
     [
-        *(["--nodes", count] for count in ("0", "16", "three")),
+        *(["--nodes", count] for count in ("0", "65", "three")),
         *(["--hosts", hosts] for hosts in ("", "a,,b", "a,b,", "a b c", "a,A.", "fd00::1,[fd00:0::1]")),
         *(["--hosts", hosts] for hosts in ("a:7101", "https://a", "me@a", "-a", "bücher", "10.0.0.256")),
         *(["--hosts", hosts] for hosts in ("0.0.0.0", "::", "fe80::1%eth0", "localhost,b,c")),
-        ["--hosts", ",".join(f"h{number}" for number in range(16))],
+        ["--hosts", ",".join(f"h{number}" for number in range(65))],
         [*HOSTS, "--nodes", "3"],
         [*HOSTS, "--user", "a b"],
         [*HOSTS, "--user", ""],

@@ -127,12 +127,12 @@ def test_an_even_factor_is_for_two_nodes_only(load: Load, nodes: int, factor: in
             load(text, whole=True, env=REACHABLE)
 
 
-@pytest.mark.parametrize("nodes", [0, 16])
+@pytest.mark.parametrize("nodes", [0, 65])
 def test_limits_on_the_number_of_nodes(faults: Faults, nodes: int) -> None:
     text = "cluster_name: a\nsecret: 12345678\nnodes: ["
     text += ", ".join(f"{{id: n{i}, host: h{i}, port: 1, http_port: 2}}" for i in range(nodes)) + "]\n"
     (fault,) = faults(text, whole=True, env=REACHABLE)
-    assert (fault.line, fault.key, fault.message) == (3, "nodes", f"found {nodes} nodes; allowed: 1 to 15")
+    assert (fault.line, fault.key, fault.message) == (3, "nodes", f"found {nodes} nodes; allowed: 1 to 64")
 
 
 # -- nodes that others can reach

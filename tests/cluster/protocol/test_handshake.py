@@ -27,6 +27,9 @@ from allsource.cluster.protocol.handshake_frames import (
 )
 from allsource.cluster.protocol.incarnations import LogEnd, Start
 from allsource.cluster.protocol.kinds import Kind
+from allsource.cluster.protocol.log_formats import FormatReport, NoFormatCheck, Reports
+from allsource.cluster.protocol.origin import NoOriginCheck, Origin
+from allsource.config.schema import NODES_MAX
 from allsource.storage.model.identity import Identity
 from tests.cluster.protocol.wire_samples import (
     ADDRESSES,
@@ -403,13 +406,25 @@ def test_an_authenticated_peer_can_reject_our_history() -> None:
 
 
 def test_the_largest_cluster_fits_into_a_handshake() -> None:
-    """1024 partitions on each of 15 nodes with long names."""
+    """1024 partitions on each node, and the longest ids, hosts and zones."""
     ends = [LogEnd(partition, 2**62, 2**62) for partition in range(1024)]
-    names = {f"{'n' * 60}-{number}": ("a-very-long-host-name." * 8, 65_535) for number in range(13)}
+    names = {f"{number:n>64}": ("h" * 253, 65_535) for number in range(NODES_MAX - len(ADDRESSES))}
     memory = _with(START_2, ends=ends)
     memory.known = {name: Start("r" * 32, 2**62, bytes(16)) for name in names}
-    accept = acceptor(memory=memory, addresses={**ADDRESSES, **names})
-    said = frames(dialler(memory=_with(START_1, ends=ends)), accept)
+    terms = {"nodes": ", ".join(names), "zones": ", ".join(f"{name}={'z' * 64}" for name in names)}
+    members = tuple(f"{host}:{port}" for host, port in names.values())
+
+    class Origins(NoOriginCheck):
+        def origin(self, dialled: str = "") -> Origin:
+            return Origin("f" * 36, terms, "r" * 36, members if dialled else ())
+
+    class Formats(NoFormatCheck):
+        def reports(self) -> Reports:
+            return {f"{number:r>36}": FormatReport(2**62, 4) for number in range(NODES_MAX)}
+
+    checks = {"origins": Origins(), "formats": Formats()}
+    accept = acceptor(memory=memory, addresses={**ADDRESSES, **names}, **checks)
+    said = frames(dialler(memory=_with(START_1, ends=ends), **checks), accept)
     for payload in said:
         bound = Kind(msgpack.unpackb(payload)[0]).bytes_max
         assert bound is not None

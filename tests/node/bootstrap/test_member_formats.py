@@ -27,7 +27,9 @@ MEMBERS = (
 class Node:
     """Node n1, whose metadata survives a restart."""
 
-    def __init__(self) -> None:
+    def __init__(self, awaited: int = 0) -> None:
+        more = [Member(f"a{n}", "127.0.0.2", n, n, state=MemberState.JOINING) for n in range(awaited)]
+        self.members = (*MEMBERS, *more)
         meta: dict[str, bytes] = {}
         identity = Identity("cluster", "n1", "r1", 1)
         self.store = SimpleNamespace(
@@ -41,7 +43,7 @@ class Node:
         self.restart()
 
     def restart(self) -> None:
-        founding = ClusterMap(0, "cluster", 1, 1, MEMBERS, (("n1",), ("n1",)))
+        founding = ClusterMap(0, "cluster", 1, 1, self.members, (("n1",), ("n1",)))
         self.bootstrap = Bootstrap(self.store, "n1", "r1", founding, incarnation=1, waits=True)
         self.formats = MemberFormats(self.bootstrap, self.store, structlog.get_logger())
 
@@ -128,6 +130,29 @@ async def test_a_newcomer_must_read_what_any_member_has_stored(
         with pytest.raises(UpgradeRequired):
             await formats.check_newcomer("n5", log_format, peers)
     await formats.check_newcomer("n5", oldest, peers)
+
+
+def test_growth_beyond_15_nodes_waits_for_every_member() -> None:
+    node = Node()
+    node.meet(2, 1, r2=FormatReport(1, 3))
+    node.meet(3, 1)
+    assert node.formats.growth_refusal(15) is None
+    assert node.formats.growth_refusal(16).details["nodes"] == ["n2", "n3"]
+    node.meet(2, 2, r2=FormatReport(2, 4), r3=FormatReport(2, 4))
+    assert node.formats.growth_refusal(64) is None
+
+
+async def test_an_old_node_cannot_be_one_of_more_than_15() -> None:
+    peers = SimpleNamespace(request=lambda peer, request, timeout_ms, reply: reply(ClusterView({})))
+    full, larger = Node(awaited=11), Node(awaited=12)
+    full.meet(2, 1, r2=FormatReport(1, 3))
+    await full.formats.check_newcomer("awaited", 3, peers)
+    await full.formats.check_newcomer("n16", 4, peers)
+    with pytest.raises(UpgradeRequired):
+        await full.formats.check_newcomer("n16", 3, peers)
+    with pytest.raises(ProtocolError):
+        larger.meet(2, 1, r2=FormatReport(1, 3))
+    larger.meet(2, 2, r2=FormatReport(2, 4))
 
 
 def test_malformed_reports_are_ignored() -> None:

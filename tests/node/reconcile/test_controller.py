@@ -28,6 +28,7 @@ from allsource.storage.model.errors import (
     NoOwner,
     NotFound,
     OutcomeUnknown,
+    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import NewEvent
@@ -52,6 +53,7 @@ class Case:
         self.ownerless: set[int] = set()
         self.up = {"n1", "n2", "n3"}
         self.leads = True
+        self.members_max = 64
         self.settled = True
         self.newest = self.map
         """The newest map reported to the reconciler."""
@@ -66,6 +68,7 @@ class Case:
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_generation,
             read_bytes_per_s=1 << 30,
+            growth_refusal=lambda members: UpgradeRequired("old") if members > self.members_max else None,
         )
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, is_system: bool, **_: Any) -> None:
@@ -310,3 +313,14 @@ async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None
     case = Case(highest_generation=9)
     changed = await case.controller.change(lambda now: changes.join(now, NEWCOMER))
     assert min(filter(None, (changed.generation_at(p, "n4") for p in range(8)))) > 9
+
+
+async def test_growth_that_a_member_does_not_allow_changes_nothing_and_other_changes_go_on() -> None:
+    case = Case()
+    case.members_max = 2
+    with pytest.raises(UpgradeRequired):
+        await case.controller.change(lambda now: changes.join(now, NEWCOMER))
+    assert case.versions == []
+    await case.controller.change(lambda now: changes.leave(now, "n3"))
+    case.members_max = 4
+    assert len((await case.controller.change(lambda now: changes.join(now, NEWCOMER))).members) == 4
