@@ -11,7 +11,7 @@ must see the other node as the preferred leader, *and* that node must say so in 
 and a node that wants a partition does not give it away.
 
 A node wants a partition only if it could keep the leadership. It must exchange heartbeats with a majority
-of the voters in both directions (a heartbeat lists the peers that its sender hears), and its data
+of the voters in both directions (a heartbeat says whether its sender hears the receiver), and its data
 connections to them must work (`link_health`).
 
 A flapping link keeps changing the views, so a leadership stays on a node for a minimum time. That time

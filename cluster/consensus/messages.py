@@ -193,7 +193,8 @@ class Heartbeat(NativeStruct):
     """The sender's disk is nearly full (rule 24). As with `leaving`, other replicas take over its
     leaderships where they can, and it continues to vote and to store entries."""
     hears: tuple[str, ...] = ()
-    """The ids of the peers that the sender considers alive."""
+    """The receiver's id, if the sender considers it alive. Releases 0.2 and 0.3 list all such peers, but
+    every receiver looks only for itself."""
     damaged: tuple[Natural, ...] = ()
     """The partitions that the sender does not serve because its replica is corrupt (rule 17)."""
     wall_us: Natural = 0

@@ -102,7 +102,8 @@ class MultiRaft(Environment):
         self.node_id = node_id
         self.config = config
         self.registry = NodeRegistry(partition_count, replication_factor, members=members)
-        self._peers = tuple(member for member in members if member != node_id)
+        self._peers = dict.fromkeys(member for member in members if member != node_id)
+        """An ordered set: every message looks its peer up."""
         self.detector = FailureDetector(
             node_id,
             self._peers,
@@ -187,7 +188,7 @@ class MultiRaft(Environment):
         return self.reaches(peer) and self._links.moves(peer, self._inflight_bytes(peer), now)
 
     def link_carries(self, peer: str, now: int) -> bool:
-        if not self._links.awaits_echo(peer):
+        if self._links.carries(peer, 0, now):  # the usual case, which need not scan all groups
             return True
         return self._links.carries(peer, self._inflight_bytes(peer), now)
 
@@ -289,6 +290,8 @@ class MultiRaft(Environment):
 
         A heartbeat that arrives after a newer one is ignored: it might predate its sender's election, and
         so deny that the sender leads.
+
+        Unless a peer's state changes, the work must not depend on the number of peers.
         """
         if beat.sequence <= self._beats_heard.get(sender, -1) or sender not in self._peers:
             return
@@ -299,7 +302,8 @@ class MultiRaft(Environment):
         self.damaged[sender] = beat.damaged
         self._balance.beat(sender, beat)
         self._moves.heard(sender, beat)
-        self._judge(now)
+        if not self.detector.skip_tick(now):
+            self._judge(now)
         for status in beat.groups:
             self.registry.leader_hints.heard(sender, status.partition, status.leader, status.term)
             group = self.groups.get(status.partition)
@@ -557,7 +561,7 @@ class MultiRaft(Environment):
         for peer in self._peers:
             if peer not in members or peer in renewed:
                 self._remove_peer(peer, now)
-        self._peers = tuple(member for member in members if member != self.node_id)
+        self._peers = dict.fromkeys(member for member in members if member != self.node_id)
         for peer in self._peers:
             self.detector.watch(peer, now)
             self._links.watch(peer)
@@ -801,16 +805,18 @@ class MultiRaft(Environment):
 
     def _make_beats(self) -> dict[str, Heartbeat]:
         self._beat_sequence += 1
-        hears = tuple([peer for peer in self._peers if self.reaches(peer)])
         may_lead = self.may_campaign() and not self._moves.is_arriving(self.groups.values())
         statuses = [self._status_of(group, may_lead) for group in self.groups.values()]
         damaged = self.damaged[self.node_id]
         readiness = self._readiness
         leaving, yields = readiness is Readiness.LEAVES, readiness is Readiness.YIELDS
-        beat = Heartbeat(
-            self._beat_sequence, statuses, leaving, yields, hears, damaged, map_version=self.map_version
-        )
-        return dict.fromkeys(self._peers, beat)
+        beats = {}
+        for peer in self._peers:
+            hears = (peer,) if self.reaches(peer) else ()
+            beats[peer] = Heartbeat(
+                self._beat_sequence, statuses, leaving, yields, hears, damaged, map_version=self.map_version
+            )
+        return beats
 
     def _status_of(self, group: Group, may_lead: bool) -> GroupStatus:
         return GroupStatus(

@@ -20,6 +20,9 @@ from every peer's silence. For another half timeout the node distrusts itself: i
 must not campaign (rule 26). Call `tick` no later than `next_deadline()`, or the detector mistakes the late
 call for a pause.
 
+A tick examines every peer. One for each heartbeat would make a node's work grow with the square of the
+cluster's size, so a heartbeat calls `skip_tick` first, which takes constant time.
+
 All times are microseconds of one monotonic clock. The caller passes them in, and they are never sent.
 """
 
@@ -69,6 +72,11 @@ class FailureDetector:
         self._ticked_at = now
         self._distrust_until = now
         self._peers = {peer: _Peer(now) for peer in peers if peer != self_id}
+        self.version = 0
+        """Increases whenever a peer's state changes, and when a peer is added or removed."""
+        self._ticked_version = 0
+        self._no_timeout_until = now
+        """The earliest timeout of a peer at the last tick. Heartbeats only postpone timeouts."""
 
     # -- inputs
 
@@ -77,7 +85,7 @@ class FailureDetector:
         known = self._peers[peer]
         if now > known.heard_at:
             known.heard_at = now
-        known.state = UP
+        self._set_state(known, UP)
         known.quiet = False
 
     def lost(self, peer: str, now: int) -> None:
@@ -85,25 +93,41 @@ class FailureDetector:
         known = self._peers[peer]
         known.quiet = True
         if known.state == UP:
-            known.state = SUSPECT
+            self._set_state(known, SUSPECT)
 
     def refused(self, peer: str, now: int) -> None:
         """A connection was refused: the peer is down, unless it has been heard since it was lost."""
         known = self._peers[peer]
         if known.quiet:
-            known.state = DOWN
+            self._set_state(known, DOWN)
+
+    def _set_state(self, known: _Peer, state: Liveness) -> None:
+        if known.state != state:
+            known.state = state
+            self.version += 1
+
+    def skip_tick(self, now: int) -> bool:
+        """Advance the time if it is certain that `tick` would do nothing else. If this returns False, the
+        caller must call `tick`."""
+        is_stalled = now - self._ticked_at > self._stall_us
+        if is_stalled or now >= self._no_timeout_until or self.version != self._ticked_version:
+            return False
+        self._ticked_at = now
+        return True
 
     def tick(self, now: int) -> list[Verdict]:
         """Advance the time. Returns the peers whose state changed since the last call."""
         self._notice_own_stall(now)
         if not self.distrusts_itself(now):
             for known in self._peers.values():
-                known.state = self._judge(known, now)
+                self._set_state(known, self._judge(known, now))
         changes = []
         for peer, known in self._peers.items():
             if known.state != known.reported:
                 known.reported = known.state
                 changes.append(Verdict(peer, known.state))
+        self._ticked_version = self.version
+        self._no_timeout_until = self._first_timeout(now + self._suspicion_us)
         return changes
 
     def _notice_own_stall(self, now: int) -> None:
@@ -125,12 +149,14 @@ class FailureDetector:
 
     def watch(self, peer: str, now: int) -> None:
         """Start watching a peer that joined, unless it is watched already."""
-        if peer != self.self_id:
-            self._peers.setdefault(peer, _Peer(now))
+        if peer != self.self_id and peer not in self._peers:
+            self._peers[peer] = _Peer(now)
+            self.version += 1
 
     def forget(self, peer: str) -> None:
         """Stop watching a peer that left."""
         self._peers.pop(peer, None)
+        self.version += 1
 
     # -- queries
 
@@ -161,11 +187,16 @@ class FailureDetector:
     def next_deadline(self) -> int:
         """When `tick` is next due: a state may change, or it is time to check for a pause of this
         process."""
-        deadline = self._ticked_at + self._tick_us
         for known in self._peers.values():
             if known.state != known.reported:
                 return self._ticked_at
+        return self._first_timeout(self._ticked_at + self._tick_us)
+
+    def _first_timeout(self, latest: int) -> int:
+        """When silence first changes a peer's state, or `latest` if that is earlier."""
+        first = latest
+        for known in self._peers.values():
             if known.state != DOWN:
                 timeout = self._suspect_us if known.state == UP else self._suspicion_us
-                deadline = min(deadline, max(known.heard_at + timeout, self._distrust_until))
-        return deadline
+                first = min(first, max(known.heard_at + timeout, self._distrust_until))
+        return first

@@ -134,7 +134,7 @@ class FailoverWatch:
         """A longer silence is more than the time between two heartbeats."""
         self._started_at = self._looked_at = now
         self._is_starting = True
-        self._version = -1
+        self._version = self._detector_version = -1
         self._heard_at: dict[str, int] = {}
         self._lost_at: dict[str, int] = {}
         """When a connection with each peer first broke after its last heartbeat."""
@@ -153,6 +153,14 @@ class FailoverWatch:
         if peer in self._heard_at:
             self._lost_at.setdefault(peer, now)
 
+    def is_current(self, now: int) -> bool:
+        """Whether `poll`, which examines every node, can wait for the caller's timer."""
+        return (
+            self._version == self._registry.version
+            and self._detector_version == self._detector.version
+            and now - self._looked_at <= self._overdue_us
+        )
+
     def poll(self, now: int) -> list[str]:
         """Record what has changed since the last call. Returns the nodes that are no longer members."""
         timeline, registry = self.timeline, self._registry
@@ -161,7 +169,7 @@ class FailoverWatch:
         ):  # long enough for the peers to declare this node down
             self._pause = self._looked_at, now
             timeline.set_state(self._detector.self_id, DOWN, self._looked_at)
-        self._looked_at = now
+        self._looked_at, self._detector_version = now, self._detector.version
         removed = self._look_at_nodes(now)
         has_changed, self._version = registry.version != self._version, registry.version
         for partition in range(registry.partition_count) if has_changed else sorted(self._unheard):

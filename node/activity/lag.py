@@ -47,18 +47,18 @@ class ReplicaLag:
         """By partition, the lag of each replica for which it is known."""
         lags: list[dict[str, int]] = [{} if leader is None else {leader: 0} for leader in leaders]
         for node, beats in self._beats.items():
-            commits = self._commits_before(beats[0].at if is_up(node) else None)
+            at = beats[0].at if is_up(node) else None
             for line in beats[0].groups:
                 leader = leaders[line.partition] if line.partition < len(leaders) else None
-                if leader is not None and leader != node and line.partition in commits.get(leader, ()):
+                if leader is None or leader == node or leader not in self._beats:
+                    continue
+                if (commit := self._commits_before(leader, at).get(line.partition)) is not None:
                     # The uncommitted entries of a replica that follows another leader may be overwritten.
                     has = line.last if line.leader == leader else line.commit
-                    lags[line.partition][node] = max(0, commits[leader][line.partition] - has)
+                    lags[line.partition][node] = max(0, commit - has)
         return lags
 
-    def _commits_before(self, at: int | None) -> dict[str, dict[int, int]]:
-        """Each node's commit indexes in its last heartbeat before this time, or in its newest for None."""
-        return {
-            node: next((beat for beat in beats if at is None or beat.at <= at), beats[-1]).commits
-            for node, beats in self._beats.items()
-        }
+    def _commits_before(self, node: str, at: int | None) -> dict[int, int]:
+        """A node's commit indexes in its last heartbeat before this time, or in its newest for None."""
+        beats = self._beats[node]
+        return next((beat for beat in beats if at is None or beat.at <= at), beats[-1]).commits

@@ -89,12 +89,13 @@ class ActivityRecorder:
 
     def heard(self, peer: str, beat: Heartbeat) -> None:
         """A peer's heartbeat has passed the checks of consensus."""
+        now = self._steady_us()
         if self._replica.core.registry.get_node(peer) is not None:
-            now = self._steady_us()
             self._failovers.heard(peer, now)
             self._lag.heard(peer, beat.groups, now)
             self._traffic.add(peer, beat.sample)
-        self.poll()
+        if not self._failovers.is_current(now):
+            self.poll()
 
     def sent(self) -> None:
         """This node has sent its heartbeats."""

@@ -44,10 +44,14 @@ class PeerWatch:
         self._instruments = instruments
         self._log = log
         self._states: dict[str, str] = {}
+        self._version = -1
 
     def poll(self) -> None:
         """Report the peers whose state has changed since the last check."""
         core = self._core
+        if core.detector.version == self._version:
+            return
+        self._version = core.detector.version
         for node in core.registry.all_nodes():
             if node.id == core.node_id:
                 continue

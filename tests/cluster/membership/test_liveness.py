@@ -214,3 +214,22 @@ def test_the_duration_of_a_peers_silence_is_reported() -> None:
     run_until(d, 100 * MS, 3100 * MS)
     assert d.silent_us("a") == 3000 * MS
     assert d.silent_us("me") == d.silent_us("a stranger") == 0
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_skipped_ticks_change_no_verdict_and_no_deadline(seed: int) -> None:
+    """Heartbeats alone advance the time here, as on a node whose disk is full."""
+    draw, now, skipped = random.Random(seed), 0, 0
+    ticking, skipping = detector(*"abcd"), detector(*"abcd")
+    for _ in range(1000):
+        now += draw.choices((1, 20, 120, 300), (30, 30, 3, 1))[0] * MS
+        event = draw.choices(("heard", "lost", "refused", "watch"), (40, 1, 1, 1))[0]
+        peer = "e" if event == "watch" else draw.choices("abcd", (10, 10, 3, 1))[0]
+        for each in (ticking, skipping):
+            getattr(each, event)(peer, now)
+        is_skipped = skipping.skip_tick(now)
+        skipped += is_skipped
+        assert ticking.tick(now) == ([] if is_skipped else skipping.tick(now))
+        assert ticking.next_deadline() == skipping.next_deadline()
+        assert ticking.distrusts_itself(now) == skipping.distrusts_itself(now)
+    assert skipped > 500
