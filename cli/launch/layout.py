@@ -22,6 +22,8 @@ WARNING_S = 30.0
 """How long a running node's warning is shown. The node repeats a warning that still applies."""
 
 _GAP = 2
+_OTHER_LINES = 3
+"""The headings of the table and of the owner map, and the mark for the lines that are cut off."""
 _TIME_AND_LEVEL = re.compile(r"^\S+Z\s+\[\w+\s*\]\s+")
 _SHOWN_IN_ORDER = (
     "node",
@@ -65,8 +67,11 @@ class StyledText(NamedTuple):
 Line = list[StyledText]
 
 
-def lines(overview: Overview, width: int) -> list[Line]:
-    """The alarms, the node table and the owner map. Only messages can be longer than `width`."""
+def lines(overview: Overview, width: int, height: int | None = None) -> list[Line]:
+    """The alarms, the node table and the owner map. Only messages can be longer than `width`.
+
+    If the node table would not fit into `height` lines, ready nodes are counted instead of listed.
+    """
     result: list[Line] = [[StyledText(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
     if overview.status is not None and overview.status.open_to_others:
         result.append([StyledText(f"INSECURE: {overview.status.open_to_others}", DOUBT)])
@@ -74,8 +79,13 @@ def lines(overview: Overview, width: int) -> list[Line]:
         result.append([StyledText(f"TRANSITIONAL: {overview.status.transition}", DOUBT)])
     if overview.status is not None:
         result += [[StyledText(f"CLOCK: {warning}", DOUBT)] for warning in overview.status.clock_warnings]
-    result += _table([_cells(overview, node) for node in overview.nodes], width)
-    result += [_warning(node) for node in overview.nodes if _still_holds(node)]
+    rows = [_cells(overview, node) for node in overview.nodes]
+    warnings = [_warning(node) for node in overview.nodes if _still_holds(node)]
+    if height is not None and len(rows) > (room := height - len(result) - len(warnings) - _OTHER_LINES):
+        result += _short_table(rows, width, room)
+    else:
+        result += _table(rows, width)
+    result += warnings
     if (status := overview.status) is not None:
         result += _map(overview, status, width)
     return result
@@ -110,6 +120,17 @@ def _table(rows: Sequence[Mapping[str, StyledText]], width: int) -> list[Line]:
 
     head = [placed(name, StyledText(name, HEAD)) for name in columns]
     return [head, *([placed(name, row[name]) for name in columns] for row in rows)]
+
+
+def _short_table(rows: Sequence[Mapping[str, StyledText]], width: int, room: int) -> list[Line]:
+    """Every node that needs attention, followed by as many ready ones as fit into `room` lines."""
+    ready = [row for row in rows if row["state"].style == GOOD]
+    others = [row for row in rows if row["state"].style != GOOD]
+    listed = ready[: max(0, room - len(others) - 1)]
+    table = _table([*others, *listed], width) if others or listed else []
+    if unlisted := len(ready) - len(listed):
+        table.append([StyledText(f"{pluralize(unlisted, 'more node is', 'more nodes are')} ready", GOOD)])
+    return table
 
 
 def _cells(overview: Overview, node: NodeSample) -> dict[str, StyledText]:

@@ -8,7 +8,7 @@ exit of our own child is shown only while no other process serves in its place.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -80,14 +80,17 @@ class Overview:
 
     def verdict(self, node_id: str) -> str:
         """The state that most peers report for this node: up, suspect or down; "" if none responds."""
-        said = Counter(
-            member.state
-            for node in self.nodes
-            if node.status is not None and node.id != node_id
-            for member in node.status.nodes
-            if member.id == node_id
-        )
-        return said.most_common(1)[0][0] if said else ""
+        return self._verdicts.get(node_id, "")
+
+    @cached_property
+    def _verdicts(self) -> dict[str, str]:
+        """Computed once, because every node reports on every other."""
+        reports: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        for node in self.nodes:
+            for member in node.status.nodes if node.status is not None else ():
+                if member.id != node.id:
+                    reports[member.id][member.state] += 1
+        return {node_id: states.most_common(1)[0][0] for node_id, states in reports.items()}
 
     def is_up(self, node: NodeSample) -> bool:
         """Whether a node responds and its peers consider it up. A member on another machine may be out of

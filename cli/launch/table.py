@@ -43,7 +43,7 @@ class TableDisplay:
         console = Console()
         self._live = Live(
             console=console,
-            get_renderable=lambda: draw(self._sampler.overview(), console.width),
+            get_renderable=lambda: draw(self._sampler.overview(), console.width, console.height),
             refresh_per_second=_REFRESH_PER_S,
         )
         self._polling: list[asyncio.Task[None]] = []
@@ -87,12 +87,12 @@ class TableDisplay:
         self._live.console.print(Text(printable(line), style=style), soft_wrap=True)
 
 
-def draw(overview: Overview, width: int) -> Group:
+def draw(overview: Overview, width: int, height: int | None = None) -> Group:
     """The lines of the overview; no cell is ever read as markup."""
     return Group(
         *(
             Text.assemble(*((printable(text), style) for text, style in line))
-            for line in lines(overview, width)
+            for line in lines(overview, width, height)
         )
     )
 

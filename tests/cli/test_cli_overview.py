@@ -248,6 +248,17 @@ def test_nothing_is_truncated_at_any_width(overview: Overview, width: int) -> No
         assert node.http.removeprefix("http://") in line, "addresses are whole, or not there"
 
 
+def test_a_short_terminal_shows_the_failed_node_of_64_and_counts_the_ready_ones() -> None:
+    ids = tuple(f"n{n}" for n in range(1, 65))
+    nodes = [seen(n, status=status(f"n{n}", list(ids), ids=ids)) for n in range(1, 65)]
+    nodes[60] = replace(nodes[60], status=None, state=ChildState.ENDED, exit_signal=9)
+    shown = ["".join(span.text for span in line).split() for line in lines(Overview(nodes), 120, 24)[:23]]
+    listed = [words[0] for words in shown if words[0] in ids]
+    assert listed[0] == "n61"
+    assert shown[len(listed) + 1][0] == str(64 - len(listed))
+    assert lines(Overview(nodes), 120, 100) == lines(Overview(nodes), 120)
+
+
 def test_columns_are_dropped_by_priority() -> None:
     def columns(width: int) -> set[str]:
         return set(text_of(eight(), width)[0].split())
