@@ -47,6 +47,7 @@ from allsource.node.bootstrap.incarnations import IncarnationCheck
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState, founding_map_for
 from allsource.node.bootstrap.member_formats import MemberFormats
 from allsource.node.bootstrap.origins import Origins
+from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.compiled import loading
 from allsource.node.console.site import ConsoleSite, schemes_of
@@ -419,6 +420,9 @@ class Parts:
             peers=PeerRequests(
                 participation.view.http_addresses_of_peers, settings.secret, self._dials_with
             ),
+            founding=PartialFounding(
+                self.bootstrap, self.storage.identity, self._log, reconnect=self._reconnect
+            ),
             check_old_node=partial(self._formats.check_newcomer, peers=self.links),
             activity=lambda: member.activity if (member := self._member()) else None,
             console=ConsoleSite(self._http_addresses, schemes_of(settings.tls))
@@ -481,6 +485,12 @@ class Parts:
         for connection in self.server.connections:
             if connection.hello is not None and (peers_too or connection.hello.role == CLIENT):
                 connection.close()
+
+    def _reconnect(self) -> None:
+        """Close all connections with peers, so that each must pass a handshake again."""
+        self._disconnect(True)
+        self.links.set_members({})
+        self.links.set_members(self.bootstrap.addresses)
 
     def _refuse(self, peer: str, error: ProtocolError) -> None:
         """Close the connections with a peer, so that it must pass a handshake again."""

@@ -18,6 +18,7 @@ from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.incarnations import (
     FOUNDERS_DIFFER,
     NOT_A_MEMBER,
+    NOT_AGREED,
     REGRESSED,
     REMOVED,
 )
@@ -142,6 +143,8 @@ class Participation:
                 self._log.info(
                     "first start of this node: waiting for the other nodes",
                     missing=self._bootstrap.missing(),
+                    hint="if a machine cannot be started, `allsource cluster found --without NAME` "
+                    "founds the cluster without it",
                 )
             case JoinState.REMOVED:
                 pass  # `assembly` refuses to start such a node
@@ -218,12 +221,15 @@ class Participation:
             if error.code == NOT_A_MEMBER:  # one of the two nodes has an older map
                 if error.by_peer and self._bootstrap.join_state is JoinState.FORMING:
                     self.ask_to_join()
+            elif error.code == NOT_AGREED:  # normal while `allsource cluster found` runs
+                self._report_disagreement(peer, str(error), is_expected=True)
             elif error.code != REMOVED:  # logged once, when the node stops
                 self._report_disagreement(peer, str(error))
             if error.code == FOUNDERS_DIFFER and self._bootstrap.join_state is JoinState.FORMING:
                 self._stop(error.message)
 
-    def _report_disagreement(self, peer: str, reason: str) -> None:
+    def _report_disagreement(self, peer: str, reason: str, *, is_expected: bool = False) -> None:
         if self.peer_errors.get(peer) != reason:
             self.peer_errors[peer] = reason
-            self._log.error("a peer handshake was rejected", peer=peer, reason=reason)
+            report = self._log.info if is_expected else self._log.error
+            report("a peer handshake was rejected", peer=peer, reason=reason)

@@ -1,6 +1,7 @@
 """`allsource cluster`: shows and changes the cluster's membership.
 
 - `command` defines the subcommands, and displays a change until it is done.
+- `founding` is the subcommand that founds a cluster with a machine missing.
 - `api` calls the nodes over HTTP, with an access token or signed with the cluster secret.
 - `progress` computes from their responses how far a change is.
 - `report` formats plans and progress.

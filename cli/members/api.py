@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any
 
 import aiohttp
 import click
+import msgspec
 
 from allsource.cli.admin import NO_ANSWER, UNREACHABLE, AdminClient, AdminError
 from allsource.cli.control.status import ClusterStatus, founding_conflict
@@ -16,6 +17,7 @@ from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
 from allsource.cli.web import ask_together, web_of
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.founding import FounderStatus
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.storage.model.errors import Corrupt, MapChanged
@@ -121,6 +123,13 @@ class ClusterApi:
                 else:
                     raise
         raise rejection or click.ClickException(self._no_response())
+
+    async def found(self, node: str, without: Sequence[str], replica_id: str = "") -> FounderStatus:
+        """Have a node agree to found the cluster without some others; without its `replica_id`, only ask
+        whether it could. Raises `AdminError`."""
+        request = {"without": without, "replica_id": replica_id}
+        status = await self._admin.request_json("POST", self._addresses[node], "/v1/cluster/found", request)
+        return msgspec.convert(status, FounderStatus)
 
     def _no_response(self) -> str:
         tried = (

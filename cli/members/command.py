@@ -15,6 +15,7 @@ from allsource.cli.config_file import config_argument, config_option
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi, NoResponse, OutdatedPlan
+from allsource.cli.members.founding import found
 from allsource.cli.members.progress import (
     ChangeProgress,
     TimeEstimate,
@@ -71,7 +72,10 @@ _MOVES_SHOWN = 12
 
 @click.group()
 def cluster() -> None:
-    """Add, remove and replace cluster members."""
+    """Found a cluster, and add, remove and replace its members."""
+
+
+cluster.add_command(found)
 
 
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:

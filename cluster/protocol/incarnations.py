@@ -39,7 +39,9 @@ NOT_A_MEMBER = "unknown_node"
 """The error code for a node that is not a member. It may ask to join."""
 FOUNDERS_DIFFER = "founders_differ"
 """The error code for a founder that would found the cluster with a different map or different events."""
-PEER_ONLY_CODES = frozenset({REGRESSED, REMOVED, NOT_A_MEMBER, FOUNDERS_DIFFER})
+NOT_AGREED = "not_agreed"
+"""The error code for a founder that does not leave out the same missing nodes, or not yet."""
+PEER_ONLY_CODES = frozenset({REGRESSED, REMOVED, NOT_A_MEMBER, FOUNDERS_DIFFER, NOT_AGREED})
 """The codes that a node acts on. They are accepted only from a side that has proved the cluster secret."""
 
 

@@ -27,9 +27,9 @@ in any majority that ever acted, every member remembers every other. If a minori
 one member remembers, and rejects the wiped nodes, so they never form. If every founder is wiped, only later
 members remember (`origins`).
 
-The cost is that all founders must be up at the cluster's first start. A wiped node returns after
-`allsource cluster replace` declares its old directory lost. Its replicas then have new names that no quorum
-has counted.
+The cost is that all founders must be up at the cluster's first start, unless an operator declares that the
+missing ones have never been members (`partial_founding`). A wiped node returns after `allsource cluster
+replace` declares its old directory lost. Its replicas then have new names that no quorum has counted.
 
 An older copy goes undetected in two cases:
 
@@ -53,7 +53,7 @@ from enum import Enum
 
 from allsource.cluster.membership.changes import founding_map, is_awaited, with_replica_ids
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.cluster.membership.founding import founding_id, founding_terms
+from allsource.cluster.membership.founding import awaited_in, founding_id, founding_terms
 from allsource.cluster.membership.placement import replica_sets
 from allsource.cluster.membership.recovery import restored
 from allsource.cluster.protocol.frames import ProtocolError
@@ -139,7 +139,7 @@ class Bootstrap:
         founder does not know them, and uses the members that it knew at startup."""
         self._restored = (meta.get_meta(RESTORED) or b"").decode()
         self._terms = founding_terms(
-            founding if began is None else ClusterMap.decode(began), self._restored
+            self.map if began is None else ClusterMap.decode(began), self._restored
         )
         self._is_founder = began is not None
         self.founding_id = (meta.get_meta(FOUNDING_ID) or b"").decode()
@@ -338,11 +338,21 @@ class Bootstrap:
             self._meta.put_meta({_AGREED + peer: b""})
 
     def _unmet(self) -> list[str]:
-        return [peer for peer in self._peers if self._meta.get_meta(_AGREED + peer) != self._agreement()]
+        awaited, agreement = awaited_in(self.map), self._agreement()
+        founders = [peer for peer in self._peers if peer not in awaited]
+        return [peer for peer in founders if self._meta.get_meta(_AGREED + peer) != agreement]
 
     def _agreement(self) -> bytes:
         """What is recorded of a founder that agrees. It does not count after this node's file changes."""
         return json.dumps(self._terms).encode()
+
+    def agree_to(self, founding: ClusterMap) -> None:
+        """Store a founding map in place of the file's (`partial_founding`). Other awaited nodes are other
+        terms, so the founders must be met again."""
+        assert self.may_found, "only a founder agrees to a founding"
+        assert not (awaited_in(self.map) and awaited_in(founding)), "an agreement is never exchanged"
+        self.adopt(founding)
+        self._terms = founding_terms(founding, self._restored)
 
     def found_if_agreed(self) -> None:
         """Found the cluster, if this node may and has met all the other founders."""

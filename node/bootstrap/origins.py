@@ -28,9 +28,22 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
-from allsource.cluster.membership.founding import disagreement, founding_id
+from allsource.cluster.membership.founding import (
+    WITHOUT,
+    awaited_in,
+    awaiting,
+    disagreement,
+    founding_id,
+    pending_agreement,
+)
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.protocol.incarnations import FOUNDERS_DIFFER, NOT_A_MEMBER, Start, check_replica
+from allsource.cluster.protocol.incarnations import (
+    FOUNDERS_DIFFER,
+    NOT_A_MEMBER,
+    NOT_AGREED,
+    Start,
+    check_replica,
+)
 from allsource.cluster.protocol.origin import WRONG_CLUSTER, Origin
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.values import written_address
@@ -162,13 +175,26 @@ class Origins:
         theirs, peer_id = ({}, "") if origin is None else (origin.terms, origin.founding_id)
         if peer_id and not is_forming:  # the founding ids have been compared
             return
-        if not theirs and (peer_id or not is_forming):  # the peer is not a founder
+        if node_id in awaited_in(self._bootstrap.map):  # the handshake tells it to join
             return
-        reason = disagreement(self._me.node_id, self._bootstrap.terms, node_id, theirs)
-        if reason:
+        me, ours = self._me.node_id, self._bootstrap.terms
+        is_founder = theirs or (is_forming and not peer_id)
+        if is_founder and (reason := disagreement(me, ours, node_id, theirs)):
             if is_forming:
                 self._stop(reason)
             raise ProtocolError(FOUNDERS_DIFFER, reason)
+        if ours and (theirs or is_forming) and (reason := pending_agreement(me, ours, node_id, theirs)):
+            if peer_id and theirs and WITHOUT not in theirs and self._bootstrap.may_found:
+                self._await_nobody(node_id)
+            raise ProtocolError(NOT_AGREED, reason)
+
+    def _await_nobody(self, founder: str) -> None:
+        """A founder met the missing nodes before the operator's request reached it, and has founded the
+        ordinary cluster. It can never agree, so no node can complete the founding that this one agreed to.
+        """
+        with ending_on_failure(self._log), suppress(Unavailable):  # the next handshake tries again
+            self._bootstrap.agree_to(awaiting(self._bootstrap.map, ()))
+            self._log.info("the missing nodes have arrived; founding the cluster with them", peer=founder)
 
     def refused_by_dialler(self, code: str, message: str) -> None:
         """See `OriginCheck.refused_by_dialler`. This is how a node of 0.2 reports a wiped node.

@@ -15,6 +15,7 @@ from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.admission.pipeline import Admission
+from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.http.about import ApiRoutes, NodeRoutes
 from allsource.node.http.backups import BackupRoutes, BackupSource
@@ -109,6 +110,7 @@ def make_app(
     backups: BackupSource | None = None,
     activity: Callable[[], ActivityRecorder | None] = lambda: None,
     console: Console | None = None,
+    founding: PartialFounding | None = None,
 ) -> web.Application:
     """Build the application.
 
@@ -119,6 +121,7 @@ def make_app(
     - `checkpoints` enables `/v1/checkpoints`, and `backups` enables `/v1/backup`.
     - `scavenging` enables `/v1/scavenge`.
     - `controller` applies membership changes signed with one of the cluster `secrets`.
+    - `founding` founds the cluster without some nodes, at a request that is signed in the same way.
     - `check_old_node` decides whether a node of an older release may join.
     - `retention` previews changes of the retention policies, with the help of its `peers`.
     - `console` enables `/ui/`, and cross-origin requests from the members' pages.
@@ -164,7 +167,7 @@ def make_app(
     if scavenging is not None:
         routes.append(ScavengeRoutes(scavenging, audit))
     if secrets:
-        routes.append(MembershipRoutes(secrets, controller, audit, check_old_node))
+        routes.append(MembershipRoutes(secrets, controller, audit, check_old_node, founding))
     routes.append(NodeRoutes(callers, readiness, partial_readiness, stop_readiness, metrics_render))
     handlers = {handler: operation for some in routes for handler, operation in handlers_of(some).items()}
     api = ApiRoutes(handlers.values(), limits, partitions, proxies, requires_auth=callers is not None)

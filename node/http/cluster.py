@@ -2,7 +2,7 @@
 
 `cluster.membership.changes` computes the new map, and the controller commits it exactly once. A change is
 signed and names the map version that it was planned for, so an eavesdropper can neither alter nor replay
-it. (Joining twice has no effect.)
+it. (Joining twice has no effect, and a request to found the cluster names one data directory.)
 
 In the activity, every user sees the leaders and the nodes' states, as in `GET /v1/cluster`. Traffic, sizes
 and lag need the role `ops` or `admin`, like the sizes and positions there.
@@ -20,11 +20,13 @@ from aiohttp import web
 
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
+from allsource.cluster.membership.founding import FounderStatus
 from allsource.cluster.protocol.log_formats import format_in
 from allsource.config.fields import fields_of
 from allsource.config.schema import REPLICAS_MAX, NodeSettings
 from allsource.node.activity.recorder import ActivityRecorder
 from allsource.node.activity.report import ClusterActivity
+from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.node.http.bodies import MSGPACK, read_body
 from allsource.node.http.callers import administrator, audited, caller_of
 from allsource.node.http.connection_context import connection_context_of
@@ -108,6 +110,15 @@ class ReplaceMember(_ChangeBody, forbid_unknown_fields=True, kw_only=True):
     node: str
 
 
+class FoundWithout(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The nodes without which the cluster is to be founded."""
+
+    without: list[_Name]
+    replica_id: Annotated[
+        str, msgspec.Meta(description="The id of this node's data directory. If empty, nothing changes.")
+    ] = ""
+
+
 _Body = TypeVar("_Body", bound=msgspec.Struct)
 _T = TypeVar("_T")
 
@@ -171,6 +182,7 @@ class MembershipRoutes:
     controller: Callable[[], Controller | None]
     audit: Audit
     check_old_node: OldNodeCheck | None = None
+    founding: PartialFounding | None = None
 
     @Operation(
         "GET /v1/cluster/map",
@@ -234,6 +246,33 @@ class MembershipRoutes:
     async def join(self, request: web.Request) -> web.Response:
         """Join the cluster (sent by a new node)."""
         return await self._change(request, "join", Newcomer, _join)
+
+    @Operation(
+        "POST /v1/cluster/found",
+        "foundCluster",
+        {200: Returns("How far this node is with the founding.", FounderStatus)},
+        errors=(NoOwner, DiskFull),
+        body=FoundWithout,
+        example={"without": ["n3"]},
+        role="admin",
+        is_signed=True,
+    )
+    async def found(self, request: web.Request) -> web.Response:
+        """Agree to found the cluster without some of its nodes.
+
+        The cluster is founded when all other nodes have agreed to the same. `allsource cluster found`
+        sends this request to each of them: first without `replica_id`, which only checks it.
+        """
+        body = await read_body(request, CHANGE_BYTES_MAX)
+        user = administrator(request, body.data, self.secrets, self.audit, "found", "a founding")
+        asked, founding = body.decoded(FoundWithout), _joined(self.founding)
+
+        async def agree() -> None:
+            founding.agree(asked.without, asked.replica_id)
+
+        if asked.replica_id:
+            await audited(self.audit, request, f"found without {', '.join(asked.without)}", agree(), user)
+        return respond(request, msgspec.to_builtins(founding.status(asked.without)))
 
     async def _change(
         self,

@@ -226,7 +226,8 @@ class Controller:
         if not groups.is_leader(present.control):
             return None
         if present.version == 0:
-            return _first if all(member.replica_id for member in present.members) else None
+            founders = [member for member in present.members if not changes.is_awaited(member)]
+            return _first if all(member.replica_id for member in founders) else None
         has_transitions = any(member.state is not MemberState.MEMBER for member in present.members)
         return self._settle if has_transitions and groups.is_settled() else None
 
