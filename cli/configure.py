@@ -90,7 +90,7 @@ def _referenced_file_errors(settings: Settings) -> list[Fault]:
     """Errors in the files that the settings name, for those that exist on this machine."""
     missing = _missing(settings).keys()
     faults: dict[Fault, None] = {}  # nodes may share a file
-    for node in settings.nodes:
+    for node in settings.all_nodes:
         users = file_of(settings.auth.users_file, node.id)
         if settings.auth.users_file and users not in missing:
             try:
@@ -112,7 +112,9 @@ def _missing(settings: Settings) -> dict[Path, str]:
     named = {"auth.users_file": settings.auth.users_file}
     if tls.is_on:
         named |= {"tls.cert": tls.cert, "tls.key": tls.key, "tls.peer_ca": tls.peer_ca, "tls.ca": tls.ca}
-    here = [(file_of(name, node.id), key) for key, name in named.items() if name for node in settings.nodes]
+    here = [
+        (file_of(name, node.id), key) for key, name in named.items() if name for node in settings.all_nodes
+    ]
     return {path: key for path, key in here if not access(path, R_OK)}
 
 

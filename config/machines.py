@@ -28,6 +28,11 @@ _WRITE_BUFFER_BYTES_MIN = 8 * MIB
 _CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
 
 
+def process_id(machine_id: str, number: int) -> str:
+    """The id of a machine's process `number`, from 1."""
+    return machine_id if number == 1 else f"{machine_id}-{number}"
+
+
 def process_of(entry: NodeSettings, number: int) -> NodeSettings:
     """The node that an entry runs as its process `number`, from 1."""
     if number == 1:
@@ -35,7 +40,7 @@ def process_of(entry: NodeSettings, number: int) -> NodeSettings:
     offset = number - 1
     return replace(
         entry,
-        id=f"{entry.id}-{number}",
+        id=process_id(entry.id, number),
         port=entry.port + offset,
         http_port=entry.http_port + offset,
         data_dir=Path(f"{os.path.normpath(entry.data_dir)}-{number}"),

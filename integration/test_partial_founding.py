@@ -109,3 +109,30 @@ async def test_wiped_nodes_do_not_found_a_cluster_that_a_survivor_remembers(clus
     cluster.kill("n3")
     assert "already exists" in await found(cluster, "--without n3 --yes", status=1)
     assert await founding_ids(cluster, "n1", "n2") == {""}
+
+
+async def test_a_survivor_that_was_down_keeps_its_data_and_stops_the_second_cluster(
+    clusters: Clusters,
+) -> None:
+    """The case that no node can detect, in which the operator's declaration is wrong."""
+    cluster = await clusters.start(3, partitions=2)
+    (first,) = await founding_ids(cluster, "n3")
+    cluster.kill()
+    for node_id in ("n1", "n2"):
+        shutil.rmtree(cluster.settings.node(node_id).data_dir)
+    cluster.start("n1", "n2")
+    await found(cluster, "--without n3 --yes")
+    cluster.start("n3")
+    await cluster.ended("n1", "n2")
+    assert [cluster.nodes[node_id].exit_status for node_id in ("n1", "n2")] == [73, 73]
+    assert await founding_ids(cluster, "n3") == {first}
+
+
+async def test_a_node_that_never_comes_can_be_removed(clusters: Clusters) -> None:
+    cluster = await clusters.adopt(clusters.config(3, partitions=2))
+    cluster.start("n1", "n2")
+    await found(cluster, "--without n3 --yes")
+    await cluster.ready("n1", "n2")
+    await shell("allsource cluster remove n3 --yes --config cluster.yaml", cluster.config.parent)
+    assert [node["id"] for node in (await ask(cluster, "n1", "/v1/cluster"))[1]["nodes"]] == ["n1", "n2"]
+    assert (await ask(cluster, "n1", STREAM, append_body()))[0] == 201

@@ -117,7 +117,7 @@ def node(
 
     Writes the new key first, then the certificate. A running node reloads them automatically, and keeps
     using the old pair until the new files match. Without --name, the new certificate has the same host
-    names as the old one.
+    names as the old one. The id of a machine with several `processes` renews all its nodes.
     """
     from allsource.cli.certs.making import Terms, renew
 

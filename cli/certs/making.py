@@ -79,13 +79,13 @@ def make_missing(places: TlsPaths, terms: Terms) -> list[Done]:
     places.require_distinct()
     hosts = {
         node.id: _hosts(node, terms.further)
-        for node in places.settings.nodes
+        for node in places.settings.all_nodes
         if not _is_there(places.pair(node.id), to_type("certs", "node", places.file, node.id))
     }
     if hosts and any(path.exists() for path in places.trusted("nodes")):
         signer_of(places, "nodes")  # a CA is already trusted, so its key must exist
     done = [outcome for side in places.sides for outcome in _make_authority(places, side, terms)]
-    for node in places.settings.nodes:
+    for node in places.settings.all_nodes:
         if node.id in hosts:
             done.append(_make_node(places, node.id, hosts[node.id], terms))
         else:
@@ -277,7 +277,7 @@ def _predecessor(path: Path, now: datetime) -> Authority | None:
 def _require_renewed(places: TlsPaths, newest: x509.Certificate) -> None:
     late = [
         node.id
-        for node in places.settings.nodes
+        for node in places.settings.all_nodes
         if not _is_signed_by(newest, read_certificates(places.pair(node.id).cert)[0])
     ]
     if late:

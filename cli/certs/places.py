@@ -50,7 +50,7 @@ class TlsPaths:
     def trusted(self, side: Side) -> list[Path]:
         """The files of trusted CAs for this side: one shared file, or one per node."""
         path = self.settings.tls.peer_ca if side == "nodes" else self.settings.tls.ca
-        return list(dict.fromkeys(file_of(path, node.id) for node in self.settings.nodes))
+        return list(dict.fromkeys(file_of(path, node.id) for node in self.settings.all_nodes))
 
     def pair(self, node_id: str) -> Pair:
         """The node's certificate and key."""
@@ -58,17 +58,20 @@ class TlsPaths:
         return Pair(file_of(tls.cert, node_id), file_of(tls.key, node_id))
 
     def nodes(self, ids: Sequence[str]) -> list[NodeSettings]:
-        """The nodes with these ids, or all. Raises `UsageError` for an id that no node has."""
+        """The nodes with these ids, or all. The id of a machine stands for all its nodes. Raises
+        `UsageError` for an id that no node has."""
+        settings = self.settings
         try:
-            return [self.settings.node(node_id) for node_id in ids] or list(self.settings.nodes)
+            named = [node for name in ids for node in settings.nodes_of(name) or [settings.node(name)]]
         except LookupError as error:
             raise click.UsageError(str(error)) from None
+        return list(dict.fromkeys(named or settings.all_nodes))
 
     def require_distinct(self) -> None:
         """Raise `UsageError` if the settings use one path for files that must be separate."""
         tls = self.settings.tls
         for key, path in (("cert", tls.cert), ("key", tls.key)):
-            if len(self.settings.nodes) > 1 and NODE_IN_PATH not in path:
+            if len(self.settings.all_nodes) > 1 and NODE_IN_PATH not in path:
                 raise click.UsageError(
                     f"{self.file} names one file for all nodes (tls.{key}: {path}), but each node needs"
                     f" its own. Put {NODE_IN_PATH} in the path as a placeholder for the node's id"

@@ -19,6 +19,7 @@ from allsource.cli.init.plan import (
     DEFAULT_NODES,
     HTTP_PORT,
     PORT,
+    PROCESSES,
     TLS_FILES,
     USERS_FILE,
     Plan,
@@ -26,12 +27,13 @@ from allsource.cli.init.plan import (
     hosts_plan,
     local_plan,
     parse_hosts,
+    reserved,
 )
 from allsource.cli.options import NewPath
 from allsource.cli.output import our_command, say, to_type
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.schema import NODES_MAX
-from allsource.config.values import Name, written_address
+from allsource.config.values import AUTO, Name, written_address
 from allsource.storage.model.printable import pluralize
 
 _DEFAULT_USER = "admin"
@@ -56,6 +58,13 @@ def _name(_context: click.Context, _parameter: click.Parameter, text: str | None
         raise click.BadParameter(f"found {text!r}; allowed: {Name.allowed}") from None
 
 
+def _processes(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int:
+    try:
+        return 0 if text is None else PROCESSES.parse(text)
+    except ValueError:
+        raise click.BadParameter(f"found {text!r}; allowed: {PROCESSES.allowed}") from None
+
+
 @click.command()
 @click.argument("directory", metavar="[DIR]", default=".", type=NewPath(file_okay=False, path_type=Path))
 @click.option(
@@ -72,9 +81,17 @@ def _name(_context: click.Context, _parameter: click.Parameter, text: str | None
     callback=_hosts,
     help="Run one node on each of these machines, with TLS and users. Give names or IP addresses.",
 )
+@click.option(
+    "--processes",
+    metavar="N|auto",
+    callback=_processes,
+    help="Run N nodes in place of each one, to use N cores of its machine. With auto, one for each core.",
+)
 @click.option("--name", default=DEFAULT_NAME, show_default=True, callback=_name, help="The cluster's name.")
 @click.option("--user", callback=_name, help=f"With --hosts, the first user; by default {_DEFAULT_USER}.")
-def init(directory: Path, count: int | None, hosts: list[str], name: str, user: str | None) -> int:
+def init(
+    directory: Path, count: int | None, hosts: list[str], name: str, user: str | None, processes: int = 0
+) -> int:
     """Create the config file of a new cluster.
 
     Writes allsource.yaml with new secrets to DIR, by default the current directory, and prints the next
@@ -87,10 +104,16 @@ def init(directory: Path, count: int | None, hosts: list[str], name: str, user: 
         raise click.UsageError("pass either --nodes for this machine or --hosts for several, not both")
     if user and not hosts:
         raise click.UsageError("--user needs --hosts; for users on this machine, see `allsource users add`")
+    machines = len(hosts) or count or DEFAULT_NODES
+    if machines * processes > NODES_MAX:
+        raise click.UsageError(
+            f"{machines} x {processes} processes are {machines * processes} nodes, and a cluster has at"
+            f" most {NODES_MAX}; pass --processes {NODES_MAX // machines} or less"
+        )
     if hosts:
-        plan = hosts_plan(hosts, name, user or _DEFAULT_USER)
+        plan = hosts_plan(hosts, name, user or _DEFAULT_USER, processes)
     else:
-        plan = local_plan(count or DEFAULT_NODES, name)
+        plan = local_plan(machines, name, processes)
     token = create(plan, directory)
     for line in next_steps(plan, directory, token, our_command(directory.resolve())):
         say(line)
@@ -99,7 +122,10 @@ def init(directory: Path, count: int | None, hosts: list[str], name: str, user: 
 
 def next_steps(plan: Plan, directory: Path, token: str, command: str) -> Iterator[str]:
     """The lines to print. `command` runs `allsource` on this machine."""
-    nodes = pluralize(len(plan.nodes), "node")
+    processes = plan.nodes[0].processes
+    nodes = pluralize(len(plan.nodes) * max(1, processes), "node")
+    if processes == AUTO:
+        nodes = f"one node for each core, and at least {len(plan.nodes)},"
     where = "this machine" if plan.is_local else ", ".join(node.host for node in plan.nodes)
     yield f"Created {directory / LOCAL_CONFIG}: {nodes} on {where}."
     if token:
@@ -123,7 +149,10 @@ def _deployment(plan: Plan) -> Iterator[str]:
         files = shlex.join([str(LOCAL_CONFIG), USERS_FILE, *node.tls_files])
         yield f"  tar -cf - {files} | ssh {node.host} {unpack}"
     yield ""
-    yield f"On each machine, install allsource, open TCP ports {PORT} and {HTTP_PORT}, and start its node."
+    further = reserved(plan.nodes[0].processes) - 1
+    ports = " and ".join(f"{port}-{port + further}" if further else str(port) for port in (PORT, HTTP_PORT))
+    its_nodes = "its nodes" if further else "its node"
+    yield f"On each machine, install allsource, open TCP ports {ports}, and start {its_nodes}."
     yield "The first start needs all nodes, in any order:"
     for node in plan.nodes:
         yield f"  cd {_REMOTE_DIRECTORY} && {to_type('node', '--id', node.id)}    # on {node.host}"
@@ -157,7 +186,8 @@ def _notes(plan: Plan, directory: Path) -> Iterator[str]:
         if any(address_of(node.host) for node in plan.nodes):
             yield "A node that is listed by address must keep that address. With a host name, it can move."
     if len(plan.nodes) < 3:
-        yield "With fewer than 3 nodes, the cluster accepts no appends while a node is down."
+        unit = "machines" if plan.nodes[0].processes else "nodes"
+        yield f"With fewer than 3 {unit}, the cluster accepts no appends while a node is down."
     named = os.environ.get(CONFIG_VARIABLE)
     if named and os.path.realpath(named) != os.path.realpath(directory / LOCAL_CONFIG):
         yield f"${CONFIG_VARIABLE} names {named} and takes precedence over the new file; unset it first."

@@ -13,13 +13,16 @@ from uuid import uuid4
 import yaml
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
+from allsource.config.machines import AUTO_PROCESSES_MAX, process_id
 from allsource.config.schema import NODES_MAX
-from allsource.config.values import NODE_IN_PATH, Host, is_loopback
+from allsource.config.values import AUTO, NODE_IN_PATH, Host, Processes, is_loopback
 
 DEFAULT_NAME = "allsource"
 DEFAULT_NODES = 3
 PORT, HTTP_PORT = 7101, 8101
-"""The ports of a node that has a machine to itself."""
+"""The ports of a machine's first node."""
+
+PROCESSES = Processes(NODES_MAX)
 
 USERS_FILE = "users.yaml"
 TLS_FILES = {
@@ -30,20 +33,34 @@ TLS_FILES = {
 }
 
 _SECRET_BYTES = 32
+_PARTITIONS_MIN = 32
+_LEADERS_PER_NODE = 4
+"""With at least this many partitions for each node, the nodes' loads differ by a quarter at most."""
+_CORES_ASSUMED = 8
+"""The size of a machine with `processes: auto`, for choosing the partitions."""
 
 
 class PlannedNode(NamedTuple):
-    """A node and its advertised address."""
+    """An entry of the config file: a node or a machine, and its advertised address."""
 
     id: str
     host: str
     port: int
     http_port: int
+    processes: int = 0
+    """As in `NodeSettings`."""
 
     @property
     def tls_files(self) -> list[str]:
-        """The certificates and the key that this node needs, relative to the config file."""
-        return [path.replace(NODE_IN_PATH, self.id) for path in TLS_FILES.values()]
+        """The certificates and the keys that its nodes need, relative to the config file."""
+        ids = [process_id(self.id, number) for number in range(1, reserved(self.processes) + 1)]
+        paths = (path.replace(NODE_IN_PATH, node_id) for path in TLS_FILES.values() for node_id in ids)
+        return list(dict.fromkeys(paths))
+
+
+def reserved(processes: int) -> int:
+    """The most nodes that an entry with this value of `processes` runs."""
+    return AUTO_PROCESSES_MAX if processes == AUTO else max(1, processes)
 
 
 @dataclass(frozen=True)
@@ -60,24 +77,36 @@ class Plan:
         """Whether all nodes run on this machine."""
         return all(is_loopback(node.host) for node in self.nodes)
 
+    @property
+    def partitions(self) -> int:
+        """A power of two that gives every node several partitions to lead."""
+        nodes = sum(
+            _CORES_ASSUMED if node.processes == AUTO else node.processes or 1 for node in self.nodes
+        )
+        wanted = _LEADERS_PER_NODE * min(nodes, NODES_MAX)
+        return max(_PARTITIONS_MIN, 1 << (wanted - 1).bit_length())
 
-def local_plan(count: int = DEFAULT_NODES, name: str = DEFAULT_NAME) -> Plan:
+
+def local_plan(count: int = DEFAULT_NODES, name: str = DEFAULT_NAME, processes: int = 0) -> Plan:
     """A cluster on free loopback ports."""
-    return Plan(name, _on_free_ports([LOOPBACK] * count))
+    return Plan(name, _on_free_ports([LOOPBACK] * count, processes))
 
 
-def hosts_plan(hosts: Sequence[str], name: str, user: str) -> Plan:
-    """A cluster with TLS and users, with one node for each host."""
+def hosts_plan(hosts: Sequence[str], name: str, user: str, processes: int = 0) -> Plan:
+    """A cluster with TLS and users, with one entry for each host."""
     if all(map(is_loopback, hosts)):
-        return Plan(name, _on_free_ports(hosts), user)
-    nodes = (PlannedNode(f"n{number}", host, PORT, HTTP_PORT) for number, host in enumerate(hosts, 1))
+        return Plan(name, _on_free_ports(hosts, processes), user)
+    nodes = (
+        PlannedNode(f"n{number}", host, PORT, HTTP_PORT, processes) for number, host in enumerate(hosts, 1)
+    )
     return Plan(name, tuple(nodes), user)
 
 
-def _on_free_ports(hosts: Sequence[str]) -> tuple[PlannedNode, ...]:
-    ports = iter(sorted(free_ports(2 * len(hosts))))
+def _on_free_ports(hosts: Sequence[str], processes: int) -> tuple[PlannedNode, ...]:
+    ports = iter(sorted(free_ports(2 * len(hosts), span=reserved(processes))))
     return tuple(
-        PlannedNode(f"n{number}", host, next(ports), next(ports)) for number, host in enumerate(hosts, 1)
+        PlannedNode(f"n{number}", host, next(ports), next(ports), processes)
+        for number, host in enumerate(hosts, 1)
     )
 
 
@@ -136,7 +165,7 @@ def config_text(plan: Plan) -> str:
         f"secret: {_scalar(_new_secret())}  # for nodes only",
         f"client_secret: {_scalar(_new_secret())}  # for applications",
         "",
-        "partitions: 32  # cannot change after the first start",
+        f"partitions: {plan.partitions}  # cannot change after the first start",
         "",
     ]
     if plan.user:
@@ -154,11 +183,14 @@ def config_text(plan: Plan) -> str:
     lines += [
         "# Peers and native clients connect to host:port, and HTTP clients to host:http_port.",
         f"# A node stores its events in data/{plan.name}/ID, unless you add a data_dir.",
-        "nodes:",
     ]
+    if any(node.processes for node in plan.nodes):
+        lines += ["# An entry runs `processes` nodes: n1, n1-2 and so on, on consecutive ports."]
+    lines += ["nodes:"]
     for node in plan.nodes:
         ports = f"port: {node.port}, http_port: {node.http_port}"
-        lines.append(f"  - {{id: {node.id}, host: {_scalar(node.host)}, {ports}}}")
+        processes = f", processes: {PROCESSES.show(node.processes)}" if node.processes else ""
+        lines.append(f"  - {{id: {node.id}, host: {_scalar(node.host)}, {ports}{processes}}}")
     return "\n".join(lines) + "\n"
 
 

@@ -92,7 +92,7 @@ def users_files_of(file: Path) -> UsersFiles:
     if not path:
         unwritten = f"users/{settings.cluster_name}.yaml"
         path = str(Path(os.path.abspath(file)).parent / unwritten)
-    paths = dict.fromkeys(file_of(path, node.id) for node in settings.nodes)
+    paths = dict.fromkeys(file_of(path, node.id) for node in settings.all_nodes)
     return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten)
 
 

@@ -54,6 +54,24 @@ def test_membership_shows_the_moves_that_another_leader_reports(page: Page, clus
     page.unroute_all(behavior="ignoreErrors")
 
 
+def test_the_nodes_of_one_machine_are_shown_with_it(page: Page, cluster: Nodes) -> None:
+    """The shared cluster has one node on each machine, so the responses put n2 on the machine n1."""
+
+    def with_machine(route: Route) -> None:
+        response = route.fetch()
+        status = response.json()
+        status["nodes"][1]["machine"] = "n1"
+        route.fulfill(response=response, json=status)
+
+    page.route("**/v1/cluster", with_machine)
+    page.goto(cluster.url("/operations"))
+    rows = page.get_by_role("region", name="Members").get_by_role("row")
+    expect(rows).to_contain_text(["n1UpMembern1", "n2UpMembern1", "n3UpMembern3"])
+    page.goto(cluster.url("/"))
+    expect(page.get_by_role("columnheader", name="Machine")).to_be_visible()
+    page.unroute_all(behavior="ignoreErrors")
+
+
 def test_a_policy_is_saved_only_after_its_dry_run(
     page: Page, retaining: Nodes, allowed_errors: list[str]
 ) -> None:

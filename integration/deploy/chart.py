@@ -22,7 +22,7 @@ EVERYTHING = (
     *("image.pullSecrets={pull}", "nodeSelector.disk=ssd", "tolerations[0].operator=Exists"),
     *("priorityClassName=high", "podLabels.team=a", "podAnnotations.a=b", "service.annotations.a=b"),
     *("extraEnv[0].name=A", "extraEnv[0].value=b", "persistence.storageClass=fast"),
-    *("allowedHosts={events.example}", "zones={a,b,c,a,b}", "shutdown.waitSeconds=0"),
+    *("allowedHosts={events.example}", "zones={a,b,c,a,b}", "shutdown.waitSeconds=0", "processes=2"),
     "topologySpreadConstraints[0].topologyKey=topology.kubernetes.io/zone",
     "topologySpreadConstraints[0].maxSkew=1",
     "topologySpreadConstraints[0].whenUnsatisfiable=DoNotSchedule",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +21,8 @@ from integration.deploy.chart import (
     render,
     template,
 )
-from integration.deploy.tools import run, tool
+from integration.deploy.containers import Network, Spec
+from integration.deploy.tools import attempt, output, run, tool, wait_for
 
 
 @pytest.mark.parametrize("values", [INSECURE, SECURE, EVERYTHING], ids=["insecure", "secure", "everything"])
@@ -35,6 +37,8 @@ def test_the_chart_passes_lint(values: tuple[str, ...]) -> None:
         (SECURE[:2], "users.existingSecret"),
         ((*INSECURE, "replicas=0"), "replicas"),
         ((*INSECURE, "replicas=65"), "replicas"),
+        ((*INSECURE, "processes=22"), "processes"),
+        ((*INSECURE, "processes=auto"), "processes"),
         ((*INSECURE, "replicaCount=3"), "replicaCount"),
         ((*INSECURE, "zones={a,b}"), "zones"),
         ((*INSECURE, "zones={a,b,c/d}"), "zones"),
@@ -53,6 +57,37 @@ def test_settings_restart_the_pods_and_replicas_do_not() -> None:
         return render(*INSECURE, *values)["StatefulSet", "allsource"]["spec"]["template"]
 
     assert pod() == pod("replicas=5") != pod("config.suspicion_timeout=2s")
+    assert pod() != pod("processes=1") != pod("processes=2") != pod("processes=3")
+
+
+def test_an_upgrade_cannot_unset_processes(tmp_path: Path) -> None:
+    """`helm template` finds no running StatefulSet, so a copy of the chart gives the check one."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    running = render(*INSECURE, "processes=2")["StatefulSet", "allsource"]
+    (chart / "running.yaml").write_text(yaml.safe_dump(running))
+    check = '{{ include "allsource.checkProcesses" (list . (.Files.Get "running.yaml" | fromYaml)) }}'
+    (chart / "templates/check.yaml").write_text(check)
+    assert "processes=2" in attempt(tool("helm"), "template", chart, *options(*INSECURE)).stderr
+    run(tool("helm"), "template", chart, *options(*INSECURE, "processes=1"))
+
+
+def test_the_probes_and_the_hook_cover_every_process_of_a_pod(network: Network) -> None:
+    objects = render(*INSECURE, "replicas=1", "processes=2", "shutdown.delaySeconds=0")
+    (main,) = objects["StatefulSet", "allsource"]["spec"]["template"]["spec"]["containers"]
+    etc = network.directory / "etc"
+    etc.mkdir()
+    (etc / "allsource.yaml").write_text(objects["ConfigMap", "allsource"]["data"]["allsource.yaml"])
+    env = {"ALLSOURCE_NODE_ID": "allsource-0", "ALLSOURCE_CLUSTER_SECRET": "a-secret-for-this-test"}
+    pod = network.start(Spec("allsource-0", env, {"/etc/allsource": etc}))
+    network.publish({"allsource-0.allsource-nodes.shop.svc.cluster.local": pod.address})
+    ready, live = (main[f"{kind}Probe"]["exec"]["command"] for kind in ("readiness", "liveness"))
+    wait_for(lambda: pod.exec(*ready).returncode == 0, "a ready pod")
+    output(pod.exec(*live))
+    output(pod.exec(*main["lifecycle"]["preStop"]["exec"]["command"]))
+
+    assert pod.exec(*ready[:-1], "3").returncode == 1, "a third node does not listen"
+    output(pod.exec(*live[:-1], "3"))
+    assert pod.stop() == 0
 
 
 def test_the_grace_period_covers_the_hook_but_does_not_delay_the_restart_of_a_hung_node() -> None:
@@ -97,3 +132,21 @@ def test_the_hook_waits_only_while_that_helps(responses: list, seconds: int, *, 
     hook["ask"] = Mock(side_effect=responses)
     failure = hook["main"]("HTTP", "127.0.0.1", 10, 5)
     assert (hook["ask"].call_count, sum(slept), bool(failure)) == (len(responses), seconds, fails)
+
+
+@pytest.mark.parametrize(
+    ("responses", "status"),
+    [
+        ([200, 200, ConnectionRefusedError()], 200),
+        ([200, 503, ConnectionRefusedError()], 503),
+        ([ConnectionRefusedError(), 503, ConnectionRefusedError()], 503),
+        ([TimeoutError(), 503, ConnectionRefusedError()], 503),
+        ([200, 200, 503, ConnectionRefusedError()], 503),  # `processes` was lowered
+    ],
+)
+def test_the_hook_waits_for_any_node_of_the_pod(responses: list, status: int) -> None:
+    hook: dict = {"__name__": "hook"}
+    exec((CHART / "files/pre_stop.py").read_text(), hook)
+    hook["ask"] = Mock(side_effect=responses)
+    assert hook["ask_all"]("HTTP", 2) == status
+    assert [call.args[1] for call in hook["ask"].call_args_list] == list(range(8101, 8101 + len(responses)))

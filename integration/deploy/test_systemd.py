@@ -6,7 +6,9 @@ import configparser
 import sys
 from pathlib import Path
 
-from integration.deploy.containers import Network, Spec
+import pytest
+
+from integration.deploy.containers import IMAGE, Network, Spec
 from integration.deploy.tools import DEPLOY, attempt, output, run, tool, wait_for
 
 UNIT = DEPLOY / "systemd/allsource.service"
@@ -21,13 +23,14 @@ def test_systemd_accepts_the_unit_and_rates_it_as_hardened(tmp_path: Path) -> No
     run(tool("systemd-analyze"), "security", "--offline=true", "--threshold=20", unit)
 
 
-def test_the_command_line_runs_a_file_from_init(network: Network) -> None:
+@pytest.mark.parametrize("options", [[], ["--processes", "2"]], ids=["one node", "two processes"])
+def test_the_command_line_runs_a_file_from_init(network: Network, options: list[str]) -> None:
     unit = configparser.ConfigParser(interpolation=None)
     unit.read(UNIT)
     service = unit["Service"]
     variable, _, config = service["Environment"].partition("=")
     state, etc = f"/var/lib/{service['StateDirectory']}", network.directory / "etc"
-    run(sys.executable, "-m", "allsource", "init", etc, "--hosts", "db1.example")
+    run(sys.executable, "-m", "allsource", "init", etc, "--hosts", "db1.example", *options)
     (etc / "data").symlink_to(state)
     run("chown", "-R", "-h", "999:999", etc)
     command = service["ExecStart"].split()
@@ -36,4 +39,5 @@ def test_the_command_line_runs_a_file_from_init(network: Network) -> None:
     network.publish({"db1.example": node.address})
     wait_for(node.is_healthy, "a ready node")
     output(node.exec("allsource", "append", "order-1", "1"))
+    assert output(node.exec(*IMAGE.health_check)).count('"ready"') == (2 if options else 1)
     assert node.stop() == 0

@@ -50,6 +50,45 @@ def test_local_nodes_get_distinct_ports_and_a_file_without_warnings(count, capsy
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.parametrize(
+    ("arguments", "nodes", "partitions"),
+    [
+        ("", 3, 32),
+        ("--nodes 9", 9, 64),
+        ("--nodes 1 --processes 4", 4, 32),
+        ("--processes 8", 24, 128),
+        ("--processes auto", 3, 128),
+        ("--hosts a,b,c --processes 4", 12, 64),
+    ],
+)
+def test_the_partitions_grow_with_the_nodes(arguments, nodes, partitions):
+    assert run(["init", *arguments.split()]) == 0
+    settings = load_settings(LOCAL_CONFIG)
+    assert (len(settings.nodes), settings.partitions) == (nodes, partitions)
+
+
+@pytest.mark.parametrize("processes", ["0", "many", "22"])
+def test_a_wrong_number_of_processes_creates_nothing(processes):
+    assert run(["init", *HOSTS, "--processes", processes]) == 2
+    assert tree() == {}
+
+
+@pytest.mark.parametrize("processes", ["2", "auto"])
+def test_every_process_gets_a_certificate_that_is_copied_and_renewed_with_its_machine(processes, capsys):
+    assert run(["init", *HOSTS, "--processes", processes]) == 0
+    (copying,) = (line for line in capsys.readouterr().out.splitlines() if "| ssh b " in line)
+    ids = [node.id for node in load_settings(LOCAL_CONFIG).nodes_of("n2")]
+    files = {f"certs/{node_id}.{kind}" for node_id in ids for kind in ("pem", "key")}
+    assert "n2-2" in ids
+    assert {word for word in copying.split() if re.match(r"certs/n\d", word)} == files
+    before = tree()
+    assert run(["certs", "node", str(LOCAL_CONFIG), "n2"]) == 0
+    assert {name for name, content in tree().items() if content != before[name]} == files
+    assert run(["certs", "check", str(LOCAL_CONFIG)]) == 0
+    Path("certs/n2-2.pem").write_bytes(before["certs/n2.pem"])
+    assert run(["certs", "check", str(LOCAL_CONFIG)]) == 1
+
+
 def test_each_cluster_has_its_own_id_and_secrets_which_are_not_printed(capsys):
     assert run(["init", "one"]) == run(["init", "two", *HOSTS]) == 0
     said = capsys.readouterr().out

@@ -8,11 +8,15 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The number of nodes. A higher number adds members. Before you lower it, remove the last members with
+# The number of pods. A higher number adds members. Before you lower it, remove the last members with
 # `allsource cluster remove`. If one of them cannot run to confirm that, set scaleDownTo to the new number.
 # A value of scaleDownTo confirms one upgrade.
 replicas: 3
 scaleDownTo: 0
+
+# The number of nodes in each pod: one for each core that it requests. 0 runs one node without the setting.
+# Once it is set, it can be lowered to 1 but not to 0. A cluster has at most 64 nodes.
+processes: 0
 
 # `helm upgrade` refuses to restart pods while an earlier one is not ready. The message names the revision
 # that overrides this for one upgrade.
@@ -29,6 +33,7 @@ existingSecret: ""
 
 tls:
   # A Secret with nodes-ca.pem, and POD.pem and POD.key for each pod. Setting it turns on TLS.
+  # With `processes`, it also needs POD-2.pem, POD-2.key and so on.
   existingSecret: ""
   # Whether that Secret also has clients-ca.pem, for client certificates.
   clientCertificates: false

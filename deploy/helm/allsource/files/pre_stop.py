@@ -1,6 +1,7 @@
 """The pods' preStop hook.
 
-Arguments: the scheme of the HTTP port, the name of the headless Service, the longest wait, and the delay.
+Arguments: the scheme of the HTTP port, the name of the headless Service, the longest wait, the delay, and
+`processes` if it is set.
 
 The StatefulSet controller deletes a pod even while another one is down. A deleted pod's node keeps voting
 until this hook returns, so the hook first waits while a quorum depends on the node. It then delays SIGTERM
@@ -16,23 +17,45 @@ import sys
 import time
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
+FIRST_PORT, NODES_MAX = 8101, 64
 TIMEOUT_S = 5
 SILENCES_MAX = 3
 """A node that is busy gets further tries. One that hangs is of no use to a quorum."""
 
 
-def ask(scheme: str) -> int:
+def ask(scheme: str, port: int) -> int:
     """The status of `/health/stoppable`. No credential is sent, so the certificate is not verified."""
-    connection = HTTPConnection("127.0.0.1", 8101, timeout=TIMEOUT_S)
+    connection = HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
     if scheme == "HTTPS":
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-        connection = HTTPSConnection("127.0.0.1", 8101, timeout=TIMEOUT_S, context=tls)
+        connection = HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=tls)
     try:
         connection.request("GET", "/health/stoppable")
         return connection.getresponse().status
     finally:
         connection.close()
+
+
+def ask_all(scheme: str, processes: int) -> int:
+    """Like `ask`, for the whole pod: 503 if any of its nodes says so.
+
+    After `processes` was lowered, further nodes run on the next ports until the cluster has removed them.
+    """
+    statuses, silence = [], None
+    for index in range(NODES_MAX if processes else 1):
+        try:
+            statuses.append(ask(scheme, FIRST_PORT + index))
+        except ConnectionRefusedError:
+            if index >= processes:
+                break
+        except (OSError, HTTPException) as error:
+            silence = error
+    if 503 in statuses:
+        return 503
+    if silence is not None or not statuses:
+        raise silence or ConnectionRefusedError
+    return statuses[0]
 
 
 def is_uninstalled(service: str) -> bool:
@@ -44,12 +67,12 @@ def is_uninstalled(service: str) -> bool:
     return False
 
 
-def main(scheme: str, service: str, wait_s: int, delay_s: int) -> str | None:
+def main(scheme: str, service: str, wait_s: int, delay_s: int, processes: int = 0) -> str | None:
     """Returns a failure, which Kubernetes reports as the event FailedPreStopHook."""
     deadline, silences, failure = time.monotonic() + wait_s, 0, None
     while silences < SILENCES_MAX:
         try:
-            if ask(scheme) != 503 or is_uninstalled(service):
+            if ask_all(scheme, processes) != 503 or is_uninstalled(service):
                 break
             silences = 0
         except ConnectionRefusedError:
@@ -65,4 +88,4 @@ def main(scheme: str, service: str, wait_s: int, delay_s: int) -> str | None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4])))
+    sys.exit(main(sys.argv[1], sys.argv[2], *map(int, sys.argv[3:])))

@@ -42,6 +42,14 @@ StatefulSet, which is empty on an install and in `helm template`.
 {{- end -}}
 {{- end -}}
 
+{{/* A pod keeps running the nodes that have data, but only while its entry has the key `processes`. */}}
+{{- define "allsource.checkProcesses" -}}
+{{- $running := dig "metadata" "annotations" "allsource/processes" 0 (index . 1) | int -}}
+{{- if and $running (not (int (index . 0).Values.processes)) -}}
+  {{- fail (printf "The release runs with processes=%d, and without that value its pods would stop nodes that may hold data. Keep the value, or set processes=1." $running) -}}
+{{- end -}}
+{{- end -}}
+
 {{/*
 A rolling update goes from the last pod to the first, and waits only for the pods that it has passed. So it
 stops a ready pod while an earlier one is down. The third argument is the checksum of the new pod template.

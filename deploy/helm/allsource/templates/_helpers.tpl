@@ -58,11 +58,21 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ if .Values.tls.existingSecret }}HTTPS{{ else }}HTTP{{ end }}
 {{- end -}}
 
-{{/* Takes the root context and a path. The kubelet does not verify the certificate. */}}
+{{/*
+Takes the root context, a path and how many nodes to ask. The kubelet asks only one port, so several nodes
+need a program. Neither verifies the certificate.
+*/}}
 {{- define "allsource.probe" -}}
+{{- $root := index . 0 -}}
+{{- $scheme := include "allsource.scheme" $root -}}
+{{- if gt (index . 2) 1 -}}
+exec:
+  command: {{ list "python" "-I" "-S" "-c" ($root.Files.Get "files/probe.py") $scheme (index . 1) (index . 2 | toString) | toJson }}
+{{- else -}}
 httpGet:
   path: {{ index . 1 | quote }}
   port: http
-  scheme: {{ include "allsource.scheme" (index . 0) }}
+  scheme: {{ $scheme }}
+{{- end }}
 timeoutSeconds: 5
 {{- end -}}

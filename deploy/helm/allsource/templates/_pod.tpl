@@ -3,6 +3,7 @@
 {{- $name := include "allsource.name" . -}}
 {{- $wait := dig "waitSeconds" 1800 (.Values.shutdown | default dict) | int -}}
 {{- $delay := dig "delaySeconds" 5 (.Values.shutdown | default dict) | int -}}
+{{- $processes := int .Values.processes -}}
 metadata:
   labels:
     {{- merge (include "allsource.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 4 }}
@@ -72,21 +73,25 @@ spec:
       ports:
         - {name: native, containerPort: 7101}
         - {name: http, containerPort: 8101}
+        {{- range untilStep 1 $processes 1 }}
+        - {name: native-{{ add1 . }}, containerPort: {{ add 7101 . }}}
+        - {name: http-{{ add1 . }}, containerPort: {{ add 8101 . }}}
+        {{- end }}
       # Not /health/ready: a node that waits for its peers must not be restarted.
       startupProbe:
-        {{- include "allsource.probe" (list . "/health/live") | nindent 8 }}
+        {{- include "allsource.probe" (list . "/health/live" 1) | nindent 8 }}
         periodSeconds: 2
         failureThreshold: {{ div .Values.startupSeconds 2 }}
         terminationGracePeriodSeconds: 30
       livenessProbe:
-        {{- include "allsource.probe" (list . "/health/live") | nindent 8 }}
+        {{- include "allsource.probe" (list . "/health/live" $processes) | nindent 8 }}
         periodSeconds: 10
         failureThreshold: 6
         # A node that hangs ignores SIGTERM, and would otherwise get the pod's long grace period.
         terminationGracePeriodSeconds: 30
       # A partition without a quorum must not take the pods that serve the others out of the Service.
       readinessProbe:
-        {{- include "allsource.probe" (list . "/health/ready?partial=true") | nindent 8 }}
+        {{- include "allsource.probe" (list . "/health/ready?partial=true" $processes) | nindent 8 }}
         periodSeconds: 2
         failureThreshold: 3
       lifecycle:
@@ -101,6 +106,9 @@ spec:
               - {{ $name }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
               - {{ quote $wait }}
               - {{ quote $delay }}
+              {{- with $processes }}
+              - {{ quote . }}
+              {{- end }}
       resources:
         {{- toYaml .Values.resources | nindent 8 }}
       securityContext:

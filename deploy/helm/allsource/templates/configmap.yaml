@@ -3,6 +3,9 @@
 {{- if and $zones (lt (len $zones) (int .Values.replicas)) -}}
   {{- fail (printf "zones has %d entries, but replicas is %d. Name the zone of each pod." (len $zones) (int .Values.replicas)) -}}
 {{- end -}}
+{{- if gt (mul .Values.replicas (int .Values.processes)) 64 -}}
+  {{- fail "A cluster has at most 64 nodes. Lower replicas or processes." -}}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -23,4 +26,7 @@ data:
       port: 7101
       http_port: 8101
       data_dir: /var/lib/allsource/data
+      {{- with int $.Values.processes }}
+      processes: {{ . }}
+      {{- end }}
     {{- end }}

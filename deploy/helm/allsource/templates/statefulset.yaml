@@ -3,6 +3,7 @@
 {{- $pod := include "allsource.pod" . -}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
 {{- include "allsource.checkScaleDown" (list . $running) -}}
+{{- include "allsource.checkProcesses" (list . $running) -}}
 {{- include "allsource.checkRollout" (list . $running (sha256sum $pod)) -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -13,6 +14,7 @@ metadata:
     {{- include "allsource.labels" . | nindent 4 }}
   annotations:
     checksum/pod: {{ sha256sum $pod | quote }}
+    allsource/processes: {{ int .Values.processes | quote }}
     {{- $isUsedNow := le $replicas (int .Values.scaleDownTo) }}
     allsource/used-scale-down-to: {{ ternary (int .Values.scaleDownTo) (include "allsource.usedScaleDownTo" (list . $running)) $isUsedNow | quote }}
 spec:

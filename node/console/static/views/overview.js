@@ -179,10 +179,12 @@ function trafficRemark(history, error) {
 function nodeTable(status, partitions, history) {
   const numeric = (label) => ({ label, numeric: true });
   const hasZones = status.nodes.some((node) => node.zone);
+  const hasMachines = status.nodes.some((node) => node.machine);
   const hasFigures = history && !history.redacted;
   const columns = [
     "Node", "State", numeric("Leads"), numeric("Replicas"),
     ...(hasFigures ? ["Appends/s", "Reads/s", "Append p99", "Lag", "Stored", "Disk free"].map(numeric) : []),
+    ...(hasMachines ? ["Machine"] : []),
     ...(hasZones ? ["Zone"] : []),
     "Address",
   ];
@@ -203,6 +205,7 @@ function nodeTable(status, partitions, history) {
             bytes(figures.disk_free_bytes),
           ]
         : []),
+      ...(hasMachines ? [node.machine || node.id] : []),
       ...(hasZones ? [node.zone || "–"] : []),
       h("span", { class: "mono muted nowrap" }, node.http_address),
     ];

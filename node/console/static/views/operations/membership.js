@@ -24,10 +24,15 @@ export function renderMembership(root, params, signal) {
   }, POLL_MS, signal);
 }
 
+/** Only a machine's second and later nodes name it. Its first node has the machine's id. */
+const machineOf = (node) => node.machine || node.id;
+const hasMachines = (status) => status.nodes.some((node) => node.machine);
+
 function summary(status) {
   const zones = new Set(status.nodes.map((node) => node.zone).filter(Boolean));
   return card(null, facts([
     ["Members", count(status.nodes.length)],
+    ...(hasMachines(status) ? [["Machines", count(new Set(status.nodes.map(machineOf)).size)]] : []),
     ["Zones", zones.size ? count(zones.size) : "None"],
     ["Partitions", count(status.partitions.length)],
     ["Replication factor", count(status.replication_factor)],
@@ -42,6 +47,7 @@ function members(status, partitions) {
       nodeLabel(node.id),
       badge(...STATES[node.state]),
       node.membership in MEMBERSHIPS ? badge(...MEMBERSHIPS[node.membership]) : "Member",
+      ...(hasMachines(status) ? [machineOf(node)] : []),
       node.zone || h("span", { class: "muted" }, "–"),
       h("span", { class: "mono nowrap" }, node.address),
       count(partitions.filter((one) => one.owner === node.id).length),
@@ -50,8 +56,9 @@ function members(status, partitions) {
   };
   const hint = ["Add and remove nodes with ", h("code", null, "allsource cluster apply"), "."];
   const numbers = ["Leads", "Replicas"].map((label) => ({ label, numeric: true }));
+  const machine = hasMachines(status) ? ["Machine"] : [];
   return card({ title: "Members", hint },
-    table(["Node", "State", "Membership", "Zone", "Address", ...numbers], status.nodes.map(row)));
+    table(["Node", "State", "Membership", ...machine, "Zone", "Address", ...numbers], status.nodes.map(row)));
 }
 
 function moves(answers, status) {
