@@ -4,20 +4,21 @@ Until a store has deletions, a node of release 0.2 may be a member, and blocks a
 such a node is refused instead. Labels do the same with release 0.3. What each member could read at its
 newest known start is stored, so a member that is down blocks nothing if it was upgraded before it stopped.
 
-The log format also identifies the releases that allow only 15 members, so a larger cluster excludes them in
-the same way.
+The log format also identifies the releases that allow only 15 members and know no `processes`, so a
+cluster with either excludes them in the same way.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.changes import is_awaited
+from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.log_formats import FormatReport, Reports, read_reports
@@ -61,9 +62,12 @@ class MemberFormats:
         the timestamp that an append carries, and can lead a partition between two reads."""
         return self._refusal(FORMAT_WITH_LABELS, "an ordered read", "read")
 
-    def growth_refusal(self, members: int) -> UpgradeRequired | None:
-        """Why the cluster must not grow to this many members now, or None if it may."""
-        if members <= OLD_NODES_MAX:
+    def growth_refusal(self, members: Sequence[Member]) -> UpgradeRequired | None:
+        """Why the cluster must not grow to these members now, or None if it may. An earlier release would
+        drop `Member.machine` from the map, and then place two replicas on one machine."""
+        if any(member.machine for member in members):
+            return self._refusal(FORMAT_WITH_LABELS, "a machine with several `processes`", "changed")
+        if len(members) <= OLD_NODES_MAX:
             return None
         return self._refusal(FORMAT_WITH_LABELS, f"a cluster of more than {OLD_NODES_MAX} nodes", "changed")
 
@@ -116,6 +120,13 @@ class MemberFormats:
         """Why a node that reads up to `log_format` cannot be a member; empty if it can."""
         if log_format < needed:
             return _too_old(node, needed)
+        if log_format < FORMAT_WITH_LABELS and any(
+            member.machine for member in self._bootstrap.map.members
+        ):
+            return (
+                f"node {node} runs a version that does not know `processes`, which this cluster uses; "
+                f"upgrade allsource on {node} and start it again"
+            )
         members = len({node, *(member.id for member in self._bootstrap.map.members)})
         if log_format < FORMAT_WITH_LABELS and members > OLD_NODES_MAX:
             return (

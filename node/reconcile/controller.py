@@ -12,7 +12,7 @@ groups, so a new leader continues where the last one stopped.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -94,12 +94,12 @@ class Controller:
         *,
         read_bytes_per_s: int,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
-        growth_refusal: Callable[[int], AllsourceError | None] = lambda members: None,
+        growth_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
         `locate` returns where a member listens. `growth_refusal` returns why the cluster may not grow to
-        that many members."""
+        those members."""
         self._locate = locate
         self._growth_refusal = growth_refusal
         self._highest_generation = highest_generation
@@ -131,7 +131,7 @@ class Controller:
         `expected` is the version that the change was planned for.
 
         Raises `MapChanged` if that version is no longer the newest, `InvalidRequest` if the new addresses
-        would cut off a majority, and `UpgradeRequired` if a member's release does not allow so many
+        would cut off a majority, and `UpgradeRequired` if a member's release does not allow the new
         members. Errors of `make` and of the append propagate.
         """
         for _ in range(ATTEMPTS_MAX):
@@ -147,8 +147,7 @@ class Controller:
             if changed == base:
                 return newest
             self._check_addresses(base, changed)
-            size = len(changed.members)
-            if size > len(base.members) and (refusal := self._growth_refusal(size)) is not None:
+            if _grows(base, changed) and (refusal := self._growth_refusal(changed.members)) is not None:
                 raise refusal
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
@@ -380,3 +379,11 @@ class Eraser:
                 continue
             number, last = page.next_from, newest if last is None else last
             await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / self._bytes_per_s)
+
+
+def _grows(before: ClusterMap, after: ClusterMap) -> bool:
+    """Whether a change adds members, or lets more of them share a machine."""
+    shared, now_shared = (
+        {member.id for member in each.members if member.machine} for each in (before, after)
+    )
+    return len(after.members) > len(before.members) or not now_shared <= shared

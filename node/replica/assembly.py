@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from structlog.typing import FilteringBoundLogger
@@ -12,7 +12,7 @@ from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
-from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.recovery import highest_generation
@@ -123,8 +123,8 @@ class ReplicaContext(NamedTuple):
     """The same for a feature of log format 4 (`MemberFormats.format_4_refusal`)."""
     ordering_refusal: Callable[[], AllsourceError | None] = lambda: None
     """Why no ordered read may be served now (`MemberFormats.ordering_refusal`)."""
-    growth_refusal: Callable[[int], AllsourceError | None] = lambda members: None
-    """Why the cluster may not grow to this many members now (`MemberFormats.growth_refusal`)."""
+    growth_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None
+    """Why the cluster may not grow to these members now (`MemberFormats.growth_refusal`)."""
 
     def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""

@@ -136,10 +136,22 @@ def test_growth_beyond_15_nodes_waits_for_every_member() -> None:
     node = Node()
     node.meet(2, 1, r2=FormatReport(1, 3))
     node.meet(3, 1)
-    assert node.formats.growth_refusal(15) is None
-    assert node.formats.growth_refusal(16).details["nodes"] == ["n2", "n3"]
+    assert node.formats.growth_refusal(MEMBERS[:1] * 15) is None
+    assert node.formats.growth_refusal(MEMBERS[:1] * 16).details["nodes"] == ["n2", "n3"]
     node.meet(2, 2, r2=FormatReport(2, 4), r3=FormatReport(2, 4))
-    assert node.formats.growth_refusal(64) is None
+    assert node.formats.growth_refusal(MEMBERS[:1] * 64) is None
+
+
+def test_processes_wait_for_every_member_and_then_exclude_old_nodes() -> None:
+    node, members = Node(), (*MEMBERS, Member("n1-2", "127.0.0.1", 5, 5, machine="n1"))
+    node.meet(2, 1, r2=FormatReport(1, 3), r3=FormatReport(1, 4))
+    assert node.formats.growth_refusal(members).details["nodes"] == ["n2"]
+    node.meet(2, 2, r2=FormatReport(2, 4))
+    assert node.formats.growth_refusal(members) is None
+    node.members = members
+    node.restart()
+    with pytest.raises(ProtocolError):
+        node.meet(2, 3, r2=FormatReport(3, 3))
 
 
 async def test_an_old_node_cannot_be_one_of_more_than_15() -> None:

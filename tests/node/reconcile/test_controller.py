@@ -68,7 +68,9 @@ class Case:
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_generation,
             read_bytes_per_s=1 << 30,
-            growth_refusal=lambda members: UpgradeRequired("old") if members > self.members_max else None,
+            growth_refusal=lambda members: (
+                UpgradeRequired("old") if len(members) > self.members_max else None
+            ),
         )
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, is_system: bool, **_: Any) -> None:
