@@ -45,3 +45,11 @@ def test_version_one_gives_the_id_of_the_founding_map_whatever_it_changes(change
     first = change(founding())
     assert first.version == 1
     assert founding_id(first) == founding_id(founding())
+
+
+def test_founders_must_agree_on_which_nodes_share_a_machine():
+    apart = founding()
+    together = replace(apart, members=(*apart.members[:-1], replace(apart.members[-1], machine="n1")))
+    ours, theirs = founding_terms(apart, ""), founding_terms(together, "")
+    assert "`processes`" in disagreement("n1", ours, "n2", theirs)
+    assert "`processes`" in disagreement("n2", theirs, "n1", ours)
