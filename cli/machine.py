@@ -14,7 +14,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -24,6 +23,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cli.control.adopted import listener
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.launch.supervisor import Child, Supervisor
+from allsource.cli.output import note
 from allsource.config.listening import listen_address
 from allsource.config.schema import NodeSettings, Settings
 from allsource.node.observe.logging import node_log
@@ -117,7 +117,7 @@ class _Log:
         self._log.info("started a node", node=child.id, pid=child.node.pid)
 
     def said(self, child: Child, line: str) -> None:
-        print(line, file=sys.stderr)  # `node_log` has replaced the stream with one that never blocks
+        note(line)  # `node_log` has replaced standard error with a stream that never blocks
 
     def ended(self, child: Child, again_in_s: float | None) -> None:
         log = self._log.bind(node=child.id, status=child.exit_status)

@@ -9,7 +9,7 @@ import pytest
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.assignment import found
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.cluster.membership.founding import founding_id
+from allsource.cluster.membership.founding import disagreement, founding_id, founding_terms
 
 NODES = ("n1", "n2", "n3")
 
