@@ -12,6 +12,7 @@ from typing import Any, BinaryIO, TypeVar
 
 import click
 
+from allsource.cli.bench.clients import Coordinator, worker_processes
 from allsource.cli.bench.growth import COLUMNS as GROWTH
 from allsource.cli.bench.growth import GrowthResult, grow, sizes
 from allsource.cli.bench.measure import WorkloadResult, machine_facts, median_round
@@ -27,6 +28,7 @@ from allsource.cli.output import echo, echo_json, echo_table, markdown_table, no
 from allsource.cli.targets import DurationOption, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
+from allsource.config.machines import usable_cores
 from allsource.config.text_file import BYTES_MAX, NotText, decoded
 from allsource.storage.model.printable import printable_lines
 
@@ -40,6 +42,31 @@ COLUMNS = (
     "server CPU s per 1000",
     "client CPU s per 1000",
 )
+CORES_TITLE = "events per second per core"
+CORES = (
+    "workload",
+    "clients",
+    "events/s",
+    "server cores",
+    "client cores",
+    "events/s per server core",
+    "events/s per client core",
+)
+_CORE = (
+    "a second of user and system CPU time per second, summed over all threads of the nodes (all replicas,"
+    " but no database server) or of the clients; an event counts once, however many replicas store it"
+)
+CLIENTS_MAX = 256
+
+
+def _client_count(context: click.Context, option: click.Parameter, value: str) -> int:
+    """Parse `--clients`. `auto` leaves half of the cores to the nodes."""
+    if value == "auto":
+        return min(max(1, usable_cores() // 2), CLIENTS_MAX)
+    with contextlib.suppress(ValueError):
+        if 1 <= int(value) <= CLIENTS_MAX:
+            return int(value)
+    raise click.BadParameter(f"{value!r} is neither `auto` nor a number from 1 to {CLIENTS_MAX}")
 
 
 @click.command()
@@ -64,6 +91,15 @@ COLUMNS = (
     default=1,
     show_default=True,
     help="Run all workloads this many times and show each one's median round by throughput.",
+)
+@click.option(
+    "--clients",
+    callback=_client_count,
+    default="1",
+    show_default=True,
+    metavar="N|auto",
+    help="Client processes; `auto` is one for every two cores. Each runs the whole workload, so the load"
+    " grows with them. Workloads with one request in flight, scan and kill-owner use one process.",
 )
 @click.option(
     "--against",
@@ -106,6 +142,7 @@ def bench(
     names: tuple[str, ...],
     seconds: float,
     rounds: int,
+    clients: int,
     against: BinaryIO | None,
     grow_to: list[int],
     minutes: float,
@@ -124,6 +161,8 @@ def bench(
         raise click.UsageError("--grow and --backend are for a cluster that the benchmark starts")
     if grow_to and (names or against):
         raise click.UsageError("--grow runs its own measurements: leave out --workload and --against")
+    if grow_to and clients > 1:
+        raise click.UsageError("--grow measures with one client process: leave out --clients")
     before = None if against is None else earlier_metrics(against.name, _text_of(against))
     chosen = [name for name in WORKLOADS if name in (names or WORKLOADS)]
     if running:
@@ -141,15 +180,21 @@ def bench(
             _print_growth(setup, grown, json_=json_, markdown_=markdown_)
             return 0
         work = partial(_run, names=chosen, rounds=rounds)
-        results = run_loop(_with_cluster(path, seconds, work, running=running))
+        results = run_loop(_with_cluster(path, seconds, work, running=running, clients=clients))
+    setup["core"] = _CORE
+    per_core = [cores_row(measured) for measured in results if measured.events_per_unit]
     if json_:
         echo_json({"facts": setup, "results": [as_json(measured) for measured in results]})
     elif markdown_:
         echo(printable_lines(markdown(setup, COLUMNS, [row(measured) for measured in results])))
+        if per_core:
+            echo(f"\n{markdown_table(CORES, per_core)}")
     else:
         for name, value in setup.items():
             say(f"{name}: {value}")
         echo_table("", COLUMNS, [row(measured) for measured in results])
+        if per_core:
+            echo_table(CORES_TITLE, CORES, per_core)
     if before is not None and not json_:
         echo_table(RATIOS_TITLE, RATIOS, [ratios(measured, before) for measured in results])
     return 0
@@ -170,15 +215,21 @@ def _print_growth(
 
 
 async def _with_cluster(
-    config: Path, seconds: float, work: Callable[[Bench], Awaitable[_T]], *, running: bool = False
+    config: Path,
+    seconds: float,
+    work: Callable[[Bench], Awaitable[_T]],
+    *,
+    running: bool = False,
+    clients: int = 1,
 ) -> _T:
     """Run `work` on a new cluster from this config file, or on the running one."""
     adopted = _adopted(config) if running else None
     async with ClusterProcess(config, nodes=adopted) as cluster:
         if adopted is None:
             await cluster.start_all()
-        async with connect(cluster.settings) as client:
-            result = await work(Bench(client, cluster, list(cluster.nodes.values()), seconds))
+        async with connect(cluster.settings) as client, worker_processes(config, clients) as others:
+            nodes = list(cluster.nodes.values())
+            result = await work(Coordinator(client, cluster, nodes, seconds, others=others))
         if adopted is None:
             await cluster.stop()
         return result
@@ -229,10 +280,21 @@ def row(measured: WorkloadResult) -> list[str]:
     ]
 
 
+def cores_row(measured: WorkloadResult) -> list[str]:
+    """A workload's row of `CORES`."""
+    cpu = (measured.server_cpu, measured.client_cpu)
+    return [
+        measured.workload,
+        str(measured.clients),
+        show_rate(measured.events_per_second or 0),
+        *("-" if cores is None else f"{cores:.2f}" for cores in map(measured.cores, cpu)),
+        *("-" if rate is None else show_rate(rate) for rate in map(measured.events_per_core, cpu)),
+    ]
+
+
 def as_json(measured: WorkloadResult) -> dict[str, Any]:
     """A workload's results as JSON."""
-    servers = measured.cpu_per_1000(measured.server_cpu)
-    client = measured.cpu_per_1000(measured.client_cpu)
+    servers, client = measured.server_cpu, measured.client_cpu
     return {
         "workload": measured.workload,
         "unit": measured.unit,
@@ -242,9 +304,19 @@ def as_json(measured: WorkloadResult) -> dict[str, Any]:
         "p50_ms": round(measured.latency(50) * 1000, 4),
         "p99_ms": round(measured.latency(99) * 1000, 4),
         "max_ms": round(max(measured.latencies, default=0.0) * 1000, 4),
-        "server_cpu_s_per_1000": None if servers is None else round(servers, 5),
-        "client_cpu_s_per_1000": None if client is None else round(client, 5),
+        "server_cpu_s_per_1000": _rounded(measured.cpu_per_1000(servers), 5),
+        "client_cpu_s_per_1000": _rounded(measured.cpu_per_1000(client), 5),
+        "clients": measured.clients,
+        "events_per_second": _rounded(measured.events_per_second, 1),
+        "server_cores": _rounded(measured.cores(servers), 3),
+        "client_cores": _rounded(measured.cores(client), 3),
+        "events_per_second_per_server_core": _rounded(measured.events_per_core(servers), 1),
+        "events_per_second_per_client_core": _rounded(measured.events_per_core(client), 1),
     }
+
+
+def _rounded(value: float | None, digits: int) -> float | None:
+    return None if value is None else round(value, digits)
 
 
 RATIOS_TITLE = "ratio to the earlier run (this run / earlier run)"

@@ -8,7 +8,7 @@ import platform
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from allsource.cli.bench.events import Events
@@ -40,19 +40,48 @@ class WorkloadResult:
     server_cpu: float | None
     """None if the servers are not on this machine."""
     client_cpu: float
+    """The sum over all client processes."""
+    clients: int = 1
+    """The number of client processes."""
+    events_per_unit: int = 1
+    """The events that one unit appends or reads; 0 if the workload does not count them."""
 
     @property
     def per_second(self) -> float:
         """Units per second."""
         return self.units / self.seconds if self.seconds else 0.0
 
+    @property
+    def events_per_second(self) -> float | None:
+        """Events appended or read per second."""
+        return self.per_second * self.events_per_unit if self.events_per_unit else None
+
     def cpu_per_1000(self, cpu: float | None) -> float | None:
         """CPU seconds for 1000 units."""
         return None if cpu is None or not self.units else 1000 * cpu / self.units
 
+    def cores(self, cpu: float | None) -> float | None:
+        """How many cores this CPU time kept busy, on average."""
+        return None if cpu is None or not self.seconds else cpu / self.seconds
+
+    def events_per_core(self, cpu: float | None) -> float | None:
+        """Events per second and busy core, which equals events per CPU second."""
+        return self.units * self.events_per_unit / cpu if cpu and self.events_per_unit else None
+
     def latency(self, percent: float) -> float:
         """A percentile of the latencies."""
         return percentile(self.latencies, percent)
+
+
+def merge(parts: Sequence[WorkloadResult]) -> WorkloadResult:
+    """The result of client processes that counted the same window. The first one measured the servers."""
+    return replace(
+        parts[0],
+        units=sum(part.units for part in parts),
+        latencies=[latency for part in parts for latency in part.latencies],
+        client_cpu=sum(part.client_cpu for part in parts),
+        clients=sum(part.clients for part in parts),
+    )
 
 
 def median_round(rounds: Sequence[WorkloadResult]) -> WorkloadResult:
@@ -88,16 +117,19 @@ async def closed_loop(
     warm_up_s: float,
     nodes: Sequence[ControlledNode],
     clock: Callable[[], float] = time.perf_counter,
+    start: float | None = None,
 ) -> WorkloadResult:
     """Run `workers` loops that each repeat the operation as soon as it returns. `clock` gives seconds.
 
     An operation counts if it ends within `seconds` after the warm-up, whenever it began. Otherwise a short
     run would lose one latency of its time, which would penalize a slow store more than a fast one.
     Operations in flight at the end are awaited but not counted.
+
+    The warm-up is timed from `start`, by default now. Processes that share it count the same window.
     """
     latencies: list[float] = []
     units = 0
-    begin = clock() + warm_up_s
+    begin = (clock() if start is None else start) + warm_up_s
     end = begin + seconds
 
     async def work(worker: int) -> None:

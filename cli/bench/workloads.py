@@ -11,7 +11,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import NamedTuple
 
@@ -47,6 +47,8 @@ class Bench:
     """Keeps the streams of this run apart from those of others."""
     written: int = 0
     """Events that this run has appended so far, at least."""
+    seed: int = 1
+    """Differs between client processes, so that they do not read the same streams in step."""
     events: Events = field(default_factory=Events)
     readable: list[str] = field(default_factory=list)
     """Streams of ten events each, from one append, once made."""
@@ -55,6 +57,12 @@ class Bench:
 
     async def loop(self, name: str, unit: str, workers: int, operation: Operation) -> WorkloadResult:
         """`closed_loop` with this bench's settings."""
+        return await self.loop_from(time.perf_counter(), name, unit, workers, operation)
+
+    async def loop_from(
+        self, start: float, name: str, unit: str, workers: int, operation: Operation
+    ) -> WorkloadResult:
+        """Like `loop`, with a warm-up that is timed from `start`, a value of `time.perf_counter`."""
         return await closed_loop(
             name,
             unit,
@@ -63,6 +71,7 @@ class Bench:
             seconds=self.seconds,
             warm_up_s=self.warm_up_s,
             nodes=self.nodes,
+            start=start,
         )
 
 
@@ -92,7 +101,7 @@ async def writers_64(bench: Bench) -> WorkloadResult:
 async def writers_64_exact(bench: Bench) -> WorkloadResult:
     """64 closed-loop writers, one event each, exact versions over 5,000 streams."""
     append, event = bench.client.append, bench.events.next
-    random = Random(1)
+    random = Random(bench.seed)
     new = secrets.token_hex(4)  # each round begins at version 0
     owned: list[list[tuple[str, int]]] = [
         [(f"bench-{new}-exact-{number}", 0) for number in range(worker, _EXACT_STREAMS, 64)]
@@ -152,7 +161,7 @@ async def event_batches(bench: Bench) -> WorkloadResult:
 async def _read(
     bench: Bench, name: str, workers: int, consistency: Consistency, streams: list[str]
 ) -> WorkloadResult:
-    random = Random(1)
+    random = Random(bench.seed)
     read = bench.client.read_stream
 
     async def read_one(worker: int) -> int:
@@ -160,7 +169,7 @@ async def _read(
         assert len(page.events) == _READ_EVENTS
         return 1
 
-    return await bench.loop(name, "read", workers, read_one)
+    return replace(await bench.loop(name, "read", workers, read_one), events_per_unit=_READ_EVENTS)
 
 
 async def _readable(bench: Bench) -> list[str]:
@@ -238,8 +247,9 @@ async def kill(bench: Bench) -> WorkloadResult:
     for victim in (bench.cluster.ids * _KILLS)[:_KILLS]:
         longest.append((await kill_owner(bench, victim)).longest_wait_s)
     seconds = time.perf_counter() - begun
+    client_cpu = time.process_time() - client_cpu
     return WorkloadResult(
-        "kill-owner", "kill", _KILLS, seconds, longest, None, time.process_time() - client_cpu
+        "kill-owner", "kill", _KILLS, seconds, longest, None, client_cpu, events_per_unit=0
     )
 
 

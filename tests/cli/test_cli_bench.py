@@ -14,9 +14,11 @@ import pytest
 
 from allsource.cli.bench.command import (
     COLUMNS,
+    CORES,
     RATIOS,
     as_json,
     bench,
+    cores_row,
     earlier_metrics,
     markdown,
     ratios,
@@ -25,7 +27,14 @@ from allsource.cli.bench.command import (
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.growth import COLUMNS as GROWTH
 from allsource.cli.bench.growth import GrowthResult, sizes
-from allsource.cli.bench.measure import Meter, WorkloadResult, closed_loop, machine_facts, median_round
+from allsource.cli.bench.measure import (
+    Meter,
+    WorkloadResult,
+    closed_loop,
+    machine_facts,
+    median_round,
+    merge,
+)
 from allsource.cli.bench.workloads import WORKLOADS, Killed
 from allsource.cli.control.processes import cpu_seconds
 from allsource.cli.targets import DEFAULT_CONFIG
@@ -135,6 +144,50 @@ def test_json_has_milliseconds_and_rates() -> None:
     found = as_json(MEASURED)
     assert (found["per_second"], found["p50_ms"], found["p99_ms"], found["max_ms"]) == (10_000, 1, 5, 200)
     assert (found["server_cpu_s_per_1000"], found["client_cpu_s_per_1000"]) == (0.2, 0.05)
+
+
+def test_events_per_core_come_from_cpu_time() -> None:
+    reads = WorkloadResult("read-64", "read", 20_000, 2.0, [0.001], 4.0, 1.0, clients=2, events_per_unit=10)
+    assert cores_row(reads) == ["read-64", "2", "100,000", "2.00", "0.50", "50,000", "200,000"]
+    assert len(CORES) == 7
+    assert as_json(reads)["events_per_second_per_server_core"] == 50_000
+    for server_cpu in (None, 0.0):
+        unmeasured = WorkloadResult("scan", "event", 10, 1.0, [1.0], server_cpu, 1.0)
+        assert as_json(unmeasured)["events_per_second_per_server_core"] is None
+
+
+def test_percentiles_are_taken_over_the_requests_of_all_processes() -> None:
+    fast = WorkloadResult("w", "append", 990, 2.0, [0.001] * 990, 4.0, 1.0)
+    slow = WorkloadResult("w", "append", 10, 2.0, [0.5] * 10, None, 0.5)
+    merged = merge([fast, slow])
+    assert [merged.latency(percent) for percent in (50, 99, 100)] == [0.001, 0.001, 0.5]
+    assert (merged.per_second, merged.server_cpu, merged.client_cpu, merged.clients) == (500, 4.0, 1.5, 2)
+
+
+async def test_a_late_process_counts_the_window_of_the_others() -> None:
+    ticks = 4
+
+    async def operation(worker: int) -> int:
+        nonlocal ticks
+        ticks += 1
+        return 1
+
+    measured = await closed_loop(
+        *("w", "e", operation),
+        workers=1,
+        seconds=8 / 64,
+        warm_up_s=6 / 64,
+        nodes=[],
+        clock=lambda: ticks / 64,
+        start=0.0,
+    )
+    assert (measured.units, ticks) == (8, 14)
+
+
+@pytest.mark.parametrize("words", ["0", "-1", "257", "1.5", "many", "", "2 --grow 1k"])
+def test_an_invalid_number_of_clients_is_rejected(words: str) -> None:
+    with pytest.raises(click.UsageError):
+        bench.main(["--clients", *words.split(" ")], standalone_mode=False)
 
 
 def test_facts_and_figures_make_a_document(tmp_path: Path) -> None:
