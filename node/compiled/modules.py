@@ -40,9 +40,9 @@ _BY_FOLDER = {
     "node.requests": "context queue service",
     "node.requests.read": "long_polls pages reads",
     "node.requests.routing": "wait_queue",
-    "node.requests.write": "batcher log_view pending",
+    "node.requests.write": "batcher pending",
     "storage.model": "append chunks entry expected log packing partition recent",
-    "storage.reading": "committed entries filters reader runs",
+    "storage.reading": "committed entries filters log_view reader runs",
     "storage.rocksdb": "batch keys pressure",
 }
 MODULES = frozenset(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from allsource.storage.concurrency.threads import greenlet_starter
 from allsource.storage.model.backoff import backoff_s
 
 RESTART_S = 1.0
@@ -23,6 +24,24 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     except ImportError:
         return asyncio.new_event_loop()
     return uvloop.new_event_loop()
+
+
+def has_other_work(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether the running loop may have anything to do besides the calling task: another task, a callback,
+    a timer, a signal handler, or a file other than its own wake-up socket and one pipe of the caller.
+
+    asyncio has no public way to tell. The answer is therefore True for every loop but asyncio's own, such
+    as uvloop, and under gevent, where the loop shares its thread with greenlets.
+    """
+    if type(loop).run_forever is not asyncio.BaseEventLoop.run_forever or greenlet_starter() is not None:
+        return True
+    state = vars(loop)
+    try:
+        if state["_ready"] or state["_scheduled"] or state["_signal_handlers"]:
+            return True
+        return len(state["_selector"].get_map()) > 2 or len(asyncio.all_tasks(loop)) > 1
+    except KeyError:
+        return True
 
 
 async def keep_running(work: Callable[[], Awaitable[object]], name: str) -> None:

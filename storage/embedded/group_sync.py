@@ -1,10 +1,12 @@
 """Group commit: an awaitable wrapper around `SyncThread`, so that concurrent writers share one fsync.
 
-After a write, a task awaits `durable()`. All tasks that do so in one loop iteration form a group, which
-gets one sequence number for the sync thread. Groups that arrive during a sync share the next one.
+Each write requests a sync, and those that arrive during a sync share the next one. Two kinds of sync run
+on the event loop instead, because waking the thread and being woken by it would cost more than they do:
 
-If a sync is instant (in memory, or with durability "os"), no thread is started, because waking it would
-take longer than storing a hundred events.
+- An instant one (in memory, or with durability "os"). No thread is started then.
+- That of a lone caller, on a loop that has no other task, timer or socket. Only work that another thread
+  hands to the loop could wait for such a sync. So the caller must have been alone for several syncs in a
+  row, and each of them must have been quick.
 """
 
 from __future__ import annotations
@@ -13,9 +15,14 @@ import asyncio
 from contextlib import suppress
 from time import monotonic_ns
 
+from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.files.sync_thread import SyncThread
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import OutcomeUnknown
+
+LONE_SYNCS_MIN = 16
+"""How many quick syncs in a row must have served one append each before a sync runs on the loop."""
+QUICK_US = 5_000
 
 
 class GroupSync:
@@ -23,56 +30,73 @@ class GroupSync:
 
     def __init__(self, storage: Storage) -> None:
         self._loop = asyncio.get_running_loop()
-        self._sync_now = storage.sync if storage.sync_is_short else None
+        self._storage = storage
+        self.is_instant = storage.sync_is_short
         self._number = 0
-        """The sequence number of the newest group."""
+        """The sequence number of the newest request to the thread."""
         self._waiting: dict[int, asyncio.Event] = {}
-        """An event for each group whose writes are not yet durable, by sequence number."""
-        self._is_open = False
-        """Whether writers can still join the newest group. It closes when this loop iteration ends."""
+        """The event of each write that is not yet durable, by sequence number."""
+        self._lone_syncs = 0
         self.failure: BaseException | None = None
         """The sync that failed, if any: nothing may be written after it (RULES.md rule 16)."""
         self._thread = SyncThread(
-            self._loop,
-            storage.sync,
-            clock=lambda: monotonic_ns() // 1000,
-            done=self._done,
-            failed=self._failed,
+            self._loop, storage.sync, clock=_now_us, done=self._done, failed=self._failed
         )
-        if self._sync_now is None:
+        if not self.is_instant:
             self._thread.start()
 
-    async def durable(self) -> None:
-        """Return when everything written before this call is durable.
+    def may_block(self) -> bool:
+        """Whether the calling task can sync on the loop without holding anything up."""
+        if self._lone_syncs < LONE_SYNCS_MIN:
+            return False
+        if self._waiting or has_other_work(self._loop):
+            self._lone_syncs = 0  # this also makes the test rare on a loop with thousands of tasks
+        return self._lone_syncs > 0
 
-        Raises `OutcomeUnknown` if the sync failed: what was written may or may not survive.
-        """
+    def request(self, done: asyncio.Event, appends: int = 1, *, blocks: bool = False) -> None:
+        """Set `done` when a write of this many appends is durable, or `failure` is set. `blocks` is the
+        result of `may_block`."""
         if self.failure is not None:
-            raise _lost(self.failure)
-        if self._sync_now is not None:
-            try:
-                self._sync_now()
-            except Exception as error:
-                self.failure = error
-                raise _lost(error) from error
-            await asyncio.sleep(0)  # yield, so that a loop of appends does not starve other tasks
-            return
-        if not self._is_open:
-            self._is_open = True
+            done.set()
+        elif self.is_instant or blocks:
+            self._sync_on_loop(done)
+        else:
+            if appends > 1 or self._waiting:
+                self._lone_syncs = -1  # `_done` counts this one
             self._number += 1
-            self._waiting[self._number] = asyncio.Event()
-            self._loop.call_soon(self._request)
-        await self._waiting[self._number].wait()
+            self._waiting[self._number] = done
+            self._thread.request(self._number)
+
+    async def durable(self) -> None:
+        """Return when all requested syncs have completed. Raises like `check`."""
+        if self._waiting:
+            await self._waiting[self._number].wait()
+        self.check()
+
+    def check(self) -> None:
+        """Raise `OutcomeUnknown` if a sync has failed: what was written may or may not survive."""
         if self.failure is not None:
-            raise _lost(self.failure)
+            raise OutcomeUnknown(
+                f"a sync failed, so this write may be lost: {self.failure}"
+            ) from self.failure
 
-    def _request(self) -> None:
-        self._is_open = False
-        self._thread.request(self._number)
+    def _sync_on_loop(self, done: asyncio.Event) -> None:
+        began_us = _now_us()
+        try:
+            self._storage.sync()
+        except Exception as error:
+            self.failure = error
+        except BaseException:  # Ctrl-C is no failure of the disk, but the write still needs its sync
+            self.request(done)
+            raise
+        done.set()
+        if _now_us() - began_us > QUICK_US:
+            self._lone_syncs = 0
 
-    def _done(self, number: int, _took_us: int) -> None:
-        for group in [group for group in self._waiting if group <= number]:
-            self._waiting.pop(group).set()
+    def _done(self, number: int, took_us: int) -> None:
+        self._lone_syncs = self._lone_syncs + 1 if took_us <= QUICK_US else 0
+        for write in [write for write in self._waiting if write <= number]:
+            self._waiting.pop(write).set()
 
     def _failed(self, error: BaseException) -> None:
         """Called in the sync thread."""
@@ -92,5 +116,5 @@ class GroupSync:
             self._thread.stop()
 
 
-def _lost(failure: BaseException) -> OutcomeUnknown:
-    return OutcomeUnknown(f"a sync failed, so this write may be lost: {failure}")
+def _now_us() -> int:
+    return monotonic_ns() // 1000

@@ -21,8 +21,11 @@ from types import TracebackType
 from typing import Self
 
 from allsource.config.schema import Limits
+from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
+from allsource.storage.embedded.append_order import AppendOrder
 from allsource.storage.embedded.group_sync import GroupSync
+from allsource.storage.embedded.log_writer import LogWriter
 from allsource.storage.embedded.scavenging import (
     DEDUPLICATION_WINDOW_S,
     LogScavenging,
@@ -43,20 +46,20 @@ from allsource.storage.model.append import (
     AppendRequest,
     DuplicateIds,
     ExpectationFailed,
+    compressed,
     decide,
     may_change_timers,
     result_of,
     result_of_retry,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.chunks import CheckedEvents
-from allsource.storage.model.conditions import Matched, Unfinished
+from allsource.storage.model.chunks import COMPRESS_FROM, CheckedEvents, PackedEvent
+from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.deletions import (
-    DeletionState,
     head_of,
     state_at,
 )
-from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
+from allsource.storage.model.entry import NewAppend
 from allsource.storage.model.errors import (
     Corrupt,
     DiskFull,
@@ -69,12 +72,9 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.finding import FindEvents, Found, FoundPage, Search
 from allsource.storage.model.forced import found_history
 from allsource.storage.model.history import Lineage, history_id
-from allsource.storage.model.labels import Match
 from allsource.storage.model.log import (
-    HardState,
     MarkAt,
     PartitionState,
-    PartitionWrite,
     forks_in,
 )
 from allsource.storage.model.pages import (
@@ -98,23 +98,23 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.model.timed_append import with_timers
-from allsource.storage.model.timer_records import StreamTimers
 from allsource.storage.model.timers import Firing, PendingTimer
 from allsource.storage.model.times import time_of_append
-from allsource.storage.reading.committed import was_deleted_by
-from allsource.storage.reading.conditions import ConditionSearch
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.reader import LogReader
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, TimersAsOf, timer_page, timers_at
 
-_TERM = 1  # a single writer needs one term; a log from a node continues in its last term
+LARGE_APPEND_BYTES = 128 << 10
+"""From this size, other tasks run between packing and validating an append, and a thread compresses it."""
 _PAGE = 1000
 _PAGE_LIMITS = Limits(read_bytes_max=256 << 10)
 """The limits of one page. Other tasks run between the pages of a scan."""
 
 
 class LogRepository(EventStreamRepository):
-    """An `EventStreamRepository` that writes each append as one log entry of a `Storage`."""
+    """An `EventStreamRepository` that keeps its events in the logs of a `Storage`."""
+
+    _compresses_later = True
 
     def __init__(
         self,
@@ -132,6 +132,8 @@ class LogRepository(EventStreamRepository):
         self._process = 0
         """The id of the process that opened the storage."""
         self._sync: GroupSync
+        self._writer: LogWriter
+        self._order = AppendOrder()
         self._ends: dict[int, PartitionState] = {}
         """The current end of each partition's log."""
         self._durable: dict[int, int] = {}
@@ -160,7 +162,15 @@ class LogRepository(EventStreamRepository):
             raise
         self._opened, self._process = storage, os.getpid()
         self._ends, self._durable, self._durable_positions = {}, {}, {}
+        self._order = AppendOrder()
         self._reader = _reader_of(storage)
+        self._writer = LogWriter(
+            lambda: self._still(storage),
+            self._sync,
+            self._stored_end,
+            self._scavenger.window_start_us,
+            self._timers_changed,
+        )
         self._scavenging = LogScavenging(
             ScavengedStore(lambda: self._still(storage), self._durable_end, self._remove)
         )
@@ -173,6 +183,15 @@ class LogRepository(EventStreamRepository):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        try:
+            if not self._order.is_clear and self._process == os.getpid():
+                await self._order.wait()
+        finally:
+            await self._close()
+
+    async def _close(self) -> None:
+        if self._opened is not None:
+            self._writer.flush()
         storage, self._opened = self._opened, None
         self._is_entered = False
         self._appends.notify()  # subscriptions then find that the repository is closed
@@ -192,24 +211,52 @@ class LogRepository(EventStreamRepository):
 
     # -- appending
 
+    async def _append_checked(
+        self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
+    ) -> AppendResult:
+        size = request.data_bytes()
+        if size >= LARGE_APPEND_BYTES and has_other_work(asyncio.get_running_loop()):
+            storage = self._storage
+            events = [tuple(some) for some in events]  # the caller may reuse its list meanwhile
+            work = in_thread(compressed, request) if self._compresses else asyncio.sleep(0, request)
+            request = await self._order.prepare(work)
+            self._still(storage)
+            return await super()._append_checked(request, events)
+        if size >= COMPRESS_FROM and self._compresses:
+            request = compressed(request)
+        if not self._order.is_clear:
+            events = [tuple(some) for some in events]
+            await self._order.wait()
+        return await super()._append_checked(request, events)
+
+    async def _append_own(self, request: AppendRequest) -> AppendResult:
+        await self._order.wait()
+        return await super()._append_own(request)
+
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        storage = self._storage
-        self._end(partition)
-        log = _WrittenLog(storage, partition, self._scavenger.window_start_us)
-        decision = decide(request, checked, log)
-        while isinstance(decision, Unfinished):
-            await asyncio.sleep(0)
-            self._still(storage)
-            decision = decide(request, checked, log, checked_to=decision.checked_to)
-        timestamp_us, newest_us = 0, self._end(partition).last_timestamp_us
-        if isinstance(decision, NewAppend):
-            given_us, after_us = request.timestamp_us, request.after_us
-            timestamp_us = time_of_append(partition, given_us, newest_us, self._clock_us(), after_us)
-        if may_change_timers(request):
-            decision = with_timers(request, decision, log, timestamp_us)
-            assert not isinstance(decision, Unfinished)
+        storage, writer = self._storage, self._writer
+        self._stored_end(partition)
+        log, checked_to = writer.view(partition), 0
+        while True:
+            decision, timestamp_us = decide(request, checked, log, False, checked_to), 0
+            if isinstance(decision, Unfinished):
+                checked_to = decision.checked_to
+                await asyncio.sleep(0)
+                self._still(storage)
+                continue
+            if isinstance(decision, NewAppend):
+                given_us, newest_us = request.timestamp_us, writer.newest_us(partition)
+                timestamp_us = time_of_append(
+                    partition, given_us, newest_us, self._clock_us(), request.after_us
+                )
+            if may_change_timers(request):
+                decision = with_timers(request, decision, log, timestamp_us)
+                assert not isinstance(decision, Unfinished)
+            if isinstance(decision, NewAppend) or not writer.is_ahead(partition):
+                break
+            writer.flush()  # the outcome may rest on an append whose write fails, so decide again
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decision:
             case DuplicateIds((index, ordinal)):
@@ -225,42 +272,37 @@ class LogRepository(EventStreamRepository):
             case decided:
                 if (refusal := storage.pressure()) and refusal.applies_to(request):
                     raise refusal.as_error(partition)
-                entry = self._write(partition, decided, timestamp_us)
-        await self._wait_until_durable(partition, entry.index)
-        return result_of(entry.stored(0), duplicate=False)
+                # The delays of timers count from the timestamp.
+                keeps_time = request.timestamp_us is not None or bool(request.timers)
+                return await self._write(partition, decided, timestamp_us, keeps_time)
 
-    def _write(self, partition: int, append: NewAppend, timestamp_us: int) -> Entry:
-        end = self._end(partition)
-        term = max(end.last_term, _TERM)
-        entry = make_entry(
-            partition=partition,
-            index=end.last_index + 1,
-            term=term,
-            kind=EVENTS,
-            first_position=end.next_position,
-            timestamp_us=timestamp_us,
-            appends=[append],
-        )
-        self._storage.write([PartitionWrite(partition, HardState(term, "", entry.index), None, [entry])])
-        end.last_index, end.next_position = entry.index, entry.next_position
-        end.last_timestamp_us = entry.timestamp_us
-        if append.append.timers:
-            self._next_due_us[partition] = 0
-            self._firing.wake()
-            self._scavenger.start()  # it removes the records that this one supersedes
-        return entry
+    async def _write(
+        self, partition: int, append: NewAppend, timestamp_us: int, keeps_time: bool
+    ) -> AppendResult:
+        durable, positions = self._durable, self._durable_positions  # reopening replaces them
+        stored, next_position = await self._writer.append(partition, append, timestamp_us, keeps_time)
+        if stored.index > durable[partition]:
+            durable[partition], positions[partition] = stored.index, next_position
+        return result_of(stored, duplicate=False)
 
     async def _wait_until_durable(self, partition: int, index: int) -> None:
         if index <= self._durable.get(partition, 0):
             return
-        end = self._end(partition)
+        end = self._stored_end(partition)
         covered, position = end.last_index, end.next_position
         await self._sync.durable()
         if covered > self._durable.get(partition, 0):
             self._durable[partition], self._durable_positions[partition] = covered, position
 
     def _end(self, partition: int) -> PartitionState:
-        """The end of a partition's log. Everything in a newly opened storage is durable."""
+        """The end of a partition's log for a read, which sees every append that was accepted before."""
+        end = self._stored_end(partition)
+        if self._writer.is_ahead(partition):
+            self._writer.flush()
+        return end
+
+    def _stored_end(self, partition: int) -> PartitionState:
+        """The end of a partition's log in storage. Everything in a newly opened storage is durable."""
         end = self._ends.get(partition)
         if end is None:
             end = self._ends[partition] = self._storage.load(partition)
@@ -268,6 +310,11 @@ class LogRepository(EventStreamRepository):
         return end
 
     # -- timers
+
+    def _timers_changed(self, partition: int) -> None:
+        self._next_due_us[partition] = 0
+        self._firing.wake()
+        self._scavenger.start()  # it removes the records that are now superseded
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
         """A firing is decided on the whole log, so it does no harm that the end may not be durable yet."""
@@ -296,13 +343,14 @@ class LogRepository(EventStreamRepository):
 
     async def _timers(self, stream: str) -> list[PendingTimer]:
         partition = self._holder_of(stream)
-        timers, place = timers_at(self._storage, partition, stream)
         self._end(partition)
+        timers, place = timers_at(self._storage, partition, stream)
         await self._wait_until_durable(partition, place.index)
         return timer_records.listed(stream, timers.pending)
 
     async def _all_timers(self) -> AsyncIterator[PendingTimer]:
         storage = self._storage
+        self._writer.flush()
         for partition in range(storage.partition_count):
             after = None
             while after != "":
@@ -428,7 +476,9 @@ class LogRepository(EventStreamRepository):
     # -- checkpoints
 
     async def checkpoint(self, path: Path | str) -> None:
-        await in_thread(self._storage.checkpoint, Path(path))
+        storage = self._storage
+        self._writer.flush()
+        await in_thread(storage.checkpoint, Path(path))
 
     # -- stream metadata
 
@@ -524,39 +574,6 @@ class LogRepository(EventStreamRepository):
             if storage.head(hashed, stream) is not None:
                 return hashed
         return partition
-
-
-class _WrittenLog:
-    """A partition's log for `model.append.decide`: everything that is written, durable or not."""
-
-    def __init__(self, storage: Storage, partition: int, window_start_us: Callable[[], int]) -> None:
-        self._storage = storage
-        self._partition = partition
-        self._window_start_us = window_start_us
-
-    def place_of_append(self, first_event_id: bytes) -> Place | None:
-        return self._storage.place_of_append(self._partition, first_event_id)
-
-    def has_expired(self, place: Place) -> bool:
-        return was_deleted_by(self._storage, self._partition, place, self._window_start_us())
-
-    def tag(self, tag: str) -> tuple[int, int]:
-        return self._storage.tag_head(self._partition, tag) or (0, 0)
-
-    def mark(self, name: str) -> MarkAt | None:
-        return self._storage.mark(self._partition, name)
-
-    def timers(self, stream: str) -> tuple[StreamTimers, Place]:
-        return timers_at(self._storage, self._partition, stream)
-
-    def head(self, stream: str) -> tuple[int, int]:
-        return head_of(self._storage, self._partition, stream)
-
-    def deletion(self, stream: str) -> DeletionState:
-        return state_at(self._storage, self._partition, stream)[0]
-
-    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
-        return ConditionSearch(tag, query, after, self.deletion).in_storage(self._storage, self._partition)
 
 
 def _open(opener: Callable[[], Storage], opening: Future[Storage]) -> None:

@@ -51,13 +51,13 @@ from allsource.storage.model.answers import (
 )
 from allsource.storage.model.append import (
     AppendRequest,
+    append_part,
     check_append,
     deletion_request,
     partition_of_append,
     policy_request,
 )
 from allsource.storage.model.arguments import describe_value, flag, text, whole_number
-from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import CheckedEvents, PackedEvent
 from allsource.storage.model.clock import (
     AHEAD_MAX_US,
@@ -136,6 +136,8 @@ class EventStreamRepository(ABC):
 
     _compresses: ClassVar[bool] = True
     """Whether events are compressed. False where compression saves no disk space."""
+    _compresses_later: ClassVar[bool] = False
+    """Whether `_append_checked` receives plain chunks, and compresses them itself."""
     _poll_every_s: ClassVar[float] = 1.0
     """How often subscriptions poll for events that other processes have appended."""
     _may_lag = False
@@ -332,6 +334,10 @@ class EventStreamRepository(ABC):
         A `Rejected` error, such as `WrongExpectedVersion` or `DiskFull`, means that nothing was written.
         After `OutcomeUnknown`, reopen the repository and retry with the same ids.
         """
+        is_plain = stream is None and events is None and expected_version is None and timeout_s is None
+        has_options = labels != () or timers != () or cancel_timers != ()
+        if is_plain and not has_options and appends and type(appends[0]) is StreamAppend:  # the usual case
+            return await self._append_parts("appends", appends, expected_tag, marks, fail_if)
         parts = queries.stream_appends(
             appends,
             stream,
@@ -375,10 +381,16 @@ class EventStreamRepository(ABC):
     ) -> AppendResult:
         if expected_tag == ANY and compat.tolerates("any_tag"):
             expected_tag = None
+        rows: list[Sequence[PackedEvent]] = []
         request = queries.append_request(
-            argument, parts, expected_tag, marks, fail_if, compress=self._compresses
+            argument,
+            parts,
+            expected_tag,
+            marks,
+            fail_if,
+            compress=self._compresses and not self._compresses_later,
+            part_of=partial(append_part, rows=rows),
         )
-        rows = [rows_of(events) for _, events, _ in parts if queries.has_events(events)]
         return await self._append_checked(queries.with_timestamp(request, timestamp), rows)
 
     async def move_marks(

@@ -21,8 +21,8 @@ A deletion is an append to a deletion stream (`deletions`). Its step 3 concerns 
 events from.
 
 `decide` checks 2 and 3 against a `DecisionLog`, whose contents the caller defines. A partition's leader
-includes uncommitted entries (`node.requests.write.log_view`). An embedded repository includes unsynced
-writes. PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases
+includes uncommitted entries, and an embedded repository unsynced ones (both with `reading.log_view`).
+PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases
 the entry that decided the outcome can still be lost, so the decision names that entry
 (`DuplicateIds.place`, `ExpectationFailed.index`) and the caller responds once it is safe.
 
@@ -51,6 +51,7 @@ from allsource.storage.model.chunks import (
     check_chunks,
     check_events,
     check_in_steps,
+    compress_chunks,
     pack_chunks,
     same_content,
     unpack_chunks,
@@ -67,6 +68,7 @@ from allsource.storage.model.deletions import (
 )
 from allsource.storage.model.entry import (
     Append,
+    LabelledPart,
     Mark,
     NewAppend,
     Part,
@@ -124,6 +126,8 @@ MARKS_MAX = 1024
 STREAMS_MAX = 1024
 """The maximum number of streams in one append. It must stay within 4096, the array limit of a small frame
 (`codec`), so that a node can forward any append that it accepts."""
+_PART_OVERHEAD = 64
+"""Approximate size of a part's header or of a mark, without its names."""
 
 _OptionalTime = Natural | None
 _OptionalCondition = Condition | None
@@ -256,15 +260,29 @@ class DecisionLog(TimerLog, Protocol):
 
 
 def append_part(
-    stream: str, events: Events, expected_version: Expectation, *, compress: bool = True
+    stream: str,
+    events: Events,
+    expected_version: Expectation,
+    *,
+    compress: bool = True,
+    rows: list[Any] | None = None,
 ) -> AppendPart:
-    """The events for one stream, packed, from a caller's values; raises `InvalidRequest`."""
+    """The events for one stream, packed, from a caller's values; raises `InvalidRequest`. `rows` receives
+    the events in the form that `check_append` takes."""
     check_stream_id(stream)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
     if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
         check_own_stream(stream, expected)
-    chunks = pack_chunks(rows_of(events), compress=compress)
-    return new_tuple(AppendPart, (stream, expected, chunks))
+    packed = rows_of(events)
+    if rows is not None:
+        rows.append(packed)
+    return new_tuple(AppendPart, (stream, expected, pack_chunks(packed, compress=compress)))
+
+
+def compressed(request: AppendRequest) -> AppendRequest:
+    """An append that was packed without compression, as it would be with compression."""
+    parts = [AppendPart(part.stream, part.expected, compress_chunks(part.chunks)) for part in request.parts]
+    return request._replace(parts=tuple(parts))
 
 
 def as_marks(marks: Iterable[object]) -> tuple[Mark, ...]:
@@ -737,6 +755,27 @@ def moves(before: MarkAt, position: int, generation: int) -> bool:
     return generation > before.generation or (
         generation == before.generation and position > before.position
     )
+
+
+def size_in_record(new: NewAppend) -> int:
+    """Approximate bytes that an append adds to a record: its chunks and its headers, which can be
+    larger."""
+    parts, marks, data = new.append.parts, new.append.marks, new.data
+    size = _PART_OVERHEAD * (len(parts) + len(marks))
+    for chunk in data:
+        size += len(chunk)
+    for part in parts:
+        size += len(part.stream)
+        for type_ in part.types:
+            size += len(type_)
+        if type(part) is LabelledPart:
+            size += label_bytes([part.labels]) + 2 * len(part.labels)
+    for mark in marks:
+        size += len(mark.name)
+    if marks:
+        for record in new.append.timers:
+            size += len(record.mark) + len(record.content)
+    return size
 
 
 # -- results

@@ -117,6 +117,11 @@ def pack_chunks(events: Sequence[PackedEvent], *, compress: bool = True) -> tupl
     return tuple(_cut(events, compress))
 
 
+def compress_chunks(chunks: Sequence[Chunk]) -> tuple[Chunk, ...]:
+    """Compress plain chunks where that pays. Any thread can call it."""
+    return tuple([_chunk(chunk.count, chunk.data, True) for chunk in chunks])
+
+
 def _cut(events: Sequence[PackedEvent], compress: bool) -> list[Chunk]:
     """Split events that are too large for one chunk."""
     chunks: list[Chunk] = []

@@ -90,7 +90,7 @@ def append_request(
 ) -> AppendRequest:
     """Build an append from a `StreamAppend`, or its three fields, for each stream. `argument` is the
     caller's name for `appends`. The HTTP API, which validates events itself, has its own `part_of`."""
-    if type(appends) is not list and (
+    if type(appends) not in (list, tuple) and (
         isinstance(appends, str | bytes) or not isinstance(appends, Iterable)
     ):
         raise InvalidRequest(f"{argument} must be a list of StreamAppend, not {describe_value(appends)}")

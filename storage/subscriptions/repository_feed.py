@@ -27,15 +27,18 @@ class AppendNotifier:
     """Notifies waiting subscriptions of appends."""
 
     def __init__(self) -> None:
-        self._next = asyncio.Event()
+        self._next: asyncio.Event | None = None
+        """None unless somebody has waited since the last append."""
 
     def notify(self) -> None:
         """Wake all waiters."""
-        self._next.set()
-        self._next = asyncio.Event()
+        if self._next is not None:
+            self._next.set()
+            self._next = None
 
     async def wait(self, most_s: float) -> None:
         """Wait for the next append, or for `most_s` seconds."""
+        self._next = self._next or asyncio.Event()
         with suppress(TimeoutError):
             async with asyncio.timeout(most_s):
                 await self._next.wait()

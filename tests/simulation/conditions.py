@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model.partition import tag_of
 from allsource.storage.reading import conditions
+from allsource.storage.reading.log_view import LogView
 from tests.simulation.history import History
 from tests.simulation.invariants import Invariants, Violation
 from tests.simulation.plan import SECOND, Plan

@@ -13,7 +13,6 @@ from allsource.node.requests import context as contexts
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.reads import Barrier, Reads, _BarrierRead
 from allsource.node.requests.write.batcher import Batcher, _Rejection
-from allsource.node.requests.write.log_view import LogView
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
 from allsource.storage.model import append
 from allsource.storage.model.append import AppendRequest, result_of, result_of_retry
@@ -26,6 +25,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.log import MarkAt
+from allsource.storage.reading.log_view import LogView
 
 _read = Driver.read
 _serve = Reads.serve

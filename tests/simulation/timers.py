@@ -20,10 +20,10 @@ from allsource.client import NewEvent, OutcomeUnknown, Overloaded, Timer, TimerF
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.replica import timers as node_timers
-from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model import timed_append, timer_records, timers
 from allsource.storage.model.partition import partition_of
 from allsource.storage.reading import timers as reading
+from allsource.storage.reading.log_view import LogView
 from tests.simulation.calls import operation_of
 from tests.simulation.history import History
 from tests.simulation.invariants import Invariants, Violation

@@ -7,7 +7,6 @@ from random import Random
 import pytest
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.log_repository import _WrittenLog
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model import deletions, scavenge
 from allsource.storage.model.append import (
@@ -28,6 +27,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import SYSTEM_PREFIX, partition_of, tag_of
 from allsource.storage.model.scavenge import Scavenge, ScavengeProgress, progress_of
+from allsource.storage.reading.log_view import LogView
 from tests.storage.contract import LABELS, PARTITIONS, P
 from tests.storage.timer_log_contract import TimerLogContract
 
@@ -56,7 +56,7 @@ class Writer:
 
     @property
     def log(self):
-        return _WrittenLog(self.storage, P, lambda: self.window_start_us)
+        return LogView(self.storage, P, lambda: self.window_start_us)
 
     def request(self, stream, count=1, marks=(), labels=()):
         size = self.random.choice((8, 8, 900))
@@ -154,7 +154,7 @@ class Writer:
 
     def summary(self):
         """What scavenging must not change."""
-        storage, log = self.storage, _WrittenLog(self.storage, P, lambda: NEVER)
+        storage, log = self.storage, LogView(self.storage, P, lambda: NEVER)
         return (
             storage.load(P),
             [(storage.head(P, stream), log.head(stream), log.deletion(stream)) for stream in STREAMS],

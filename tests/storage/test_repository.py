@@ -289,6 +289,7 @@ async def test_many_writers_share_few_syncs_and_each_is_covered() -> None:
         for _ in range(5):
             disk.written += 1
             mine = disk.written
+            group.request(asyncio.Event())
             await group.durable()
             assert disk.covered[-1] >= mine
 

@@ -215,13 +215,16 @@ async def test_a_failed_sync_fails_every_group_and_is_never_retried() -> None:
     disk.gate.clear()
     disk.error = OSError("EIO")
     group = GroupSync(disk)
+    group.request(asyncio.Event())
     first = asyncio.create_task(group.durable())
     await until(lambda: disk.syncs == 1)
+    group.request(asyncio.Event())  # it waits for the next sync
     second = asyncio.create_task(group.durable())
-    await asyncio.sleep(0)  # one iteration later: it waits for the next sync
+    await asyncio.sleep(0)
     disk.gate.set()
     for outcome in await asyncio.gather(first, second, return_exceptions=True):
         assert isinstance(outcome, OutcomeUnknown)
+    group.request(asyncio.Event())
     with pytest.raises(OutcomeUnknown, match="EIO"):
         await group.durable()
     await group.close()
@@ -232,6 +235,7 @@ async def test_a_cancelled_writer_does_not_affect_its_group() -> None:
     disk = Disk()
     disk.gate.clear()
     group = GroupSync(disk)
+    group.request(asyncio.Event())
     one, other = asyncio.create_task(group.durable()), asyncio.create_task(group.durable())
     await until(lambda: disk.syncs == 1)
     one.cancel()

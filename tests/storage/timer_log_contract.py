@@ -7,7 +7,6 @@ from random import Random
 import pytest
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.log_repository import _WrittenLog
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model import deletions
@@ -29,6 +28,7 @@ from allsource.storage.model.timer_records import stream_mark
 from allsource.storage.model.timers import Firing, Timer, cancellations_of, timers_of
 from allsource.storage.model.times import as_datetime
 from allsource.storage.reading import timers as reading
+from allsource.storage.reading.log_view import LogView
 from allsource.storage.reading.timers import (
     TimerQueue,
     TimersAsOf,
@@ -57,7 +57,7 @@ class TimerWriter:
 
     def write(self, *requests):
         """Decide requests that concern different streams, and store them in one entry."""
-        log, end = _WrittenLog(self.storage, P, lambda: 0), self.storage.load(P)
+        log, end = LogView(self.storage, P, lambda: 0), self.storage.load(P)
         decisions = [
             with_timers(request, decide(request, check_append(request, LIMITS), log), log, self.now_us)
             for request in requests

@@ -1,7 +1,6 @@
 """The leader's write path: deciding appends, batching them into log entries, and responding.
 
 batcher        drains the queue, decides each append, and proposes one entry per partition
-log_view       the log as those decisions must see it, including uncommitted appends
 pending        the open batch, the entries that wait for a quorum, and the responses to their appends
 tag_quota      limits how many bytes a user may store under one tag
 """

@@ -22,8 +22,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
-from allsource.node.requests.write.log_view import LogView
-from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder, size_in_record
+from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
 from allsource.node.requests.write.tag_quota import LIMIT, charge_quota
 from allsource.storage.interface import Refusal, Storage
 from allsource.storage.model.append import (
@@ -33,6 +32,7 @@ from allsource.storage.model.append import (
     check_append_in_steps,
     decide,
     may_change_timers,
+    size_in_record,
     skipped_versions,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -54,6 +54,7 @@ from allsource.storage.model.partition import DELETIONS, DOT_SEGMENTS, dot_segme
 from allsource.storage.model.timed_append import with_timers
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.log_view import LogView
 
 RUN_US = 10_000
 """Approximate time limit of one run. An append costs from 20 us to, with thousands of events, 10 ms, and

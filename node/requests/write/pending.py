@@ -17,22 +17,19 @@ from allsource.cluster.protocol.requests import AppendRequest
 from allsource.node.observe.instruments import Instruments
 from allsource.node.requests.context import Consensus, RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue, ServiceRate
-from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import result_of, result_of_retry
-from allsource.storage.model.entry import Entry, LabelledPart, NewAppend, Place, StoredAppend
+from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import ORIGIN, current_history, history_at, stamped
 from allsource.storage.model.packing import new_tuple
-from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.reading.entries import RecentEntries
+from allsource.storage.reading.log_view import LogView
 
 GROUP_BYTES_MAX = 256 << 10
 """The most bytes that a batch adds to a record. A larger append gets an entry of its own, so an entry never
 exceeds the larger of the two limits."""
 GROUP_APPENDS_MAX: int = 1_024
-_PART_OVERHEAD = 64
-"""Approximate size of a part's header or of a mark, without its names."""
 
 ANSWERED_AT_ONCE = 64
 """Appends that get their response in one step of a time slice."""
@@ -163,27 +160,6 @@ class PendingAppends:
     def in_flight(self) -> int:
         """The number of requests waiting here."""
         return sum(map(len, self.pending)) + len(self.waiting) + len(self._contexts)
-
-
-def size_in_record(new: NewAppend) -> int:
-    """Approximate bytes that an append adds to a record: its chunks and its headers, which can be
-    larger."""
-    parts, marks, data = new.append.parts, new.append.marks, new.data
-    size = _PART_OVERHEAD * (len(parts) + len(marks))
-    for chunk in data:
-        size += len(chunk)
-    for part in parts:
-        size += len(part.stream)
-        for type_ in part.types:
-            size += len(type_)
-        if type(part) is LabelledPart:
-            size += label_bytes([part.labels]) + 2 * len(part.labels)
-    for mark in marks:
-        size += len(mark.name)
-    if marks:
-        for record in new.append.timers:
-            size += len(record.mark) + len(record.content)
-    return size
 
 
 class Responder:

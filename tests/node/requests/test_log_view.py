@@ -8,13 +8,13 @@ import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.node.requests.write.log_view import HEADS_MAX, LogView
 from allsource.storage.model.append import DuplicateIds, ExpectationFailed, check_append, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import MarkRefused, WrongExpectedTag
 from allsource.storage.model.expected import NO_STREAM
 from allsource.storage.model.log import MarkAt, StreamHead, TagHead
 from allsource.storage.model.partition import tag_of
+from allsource.storage.reading.log_view import HEADS_MAX, LogView
 from tests.node.appends import append, events, marks_alone
 
 

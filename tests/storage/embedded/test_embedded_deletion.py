@@ -20,11 +20,12 @@ from allsource.storage.model.index_rows import label_digest
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import InMemoryEventStreamRepository, open_repository
+from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.deletion_contract import DeletionContract
 from tests.storage.following_contract import numbers, payloads
 from tests.storage.repository_backend import RepositoryBackend
 from tests.support.backends import MemoryRepositoryBackend, RocksRepositoryBackend
-from tests.waiting import until
+from tests.waiting import block_calls, until
 
 
 class TestMemoryDeletion(DeletionContract):
@@ -165,15 +166,11 @@ def test_an_invalid_window_is_rejected(tmp_path, window_s):
 
 
 async def test_no_read_shows_a_deletion_before_it_is_durable(tmp_path, monkeypatch):
+    _, may_sync = block_calls(monkeypatch, RocksStorage, "sync")
+    may_sync.set()
     async with open_repository(f"rocksdb://{tmp_path}") as events:
         await events.append("a{t}", numbers(1, 2))
-        may_sync, durable = asyncio.Event(), events._sync.durable
-
-        async def held_back() -> None:
-            await may_sync.wait()
-            await durable()
-
-        monkeypatch.setattr(events._sync, "durable", held_back)
+        may_sync.clear()
         calls = [
             events.delete("a{t}"),
             events.read_stream("a{t}"),

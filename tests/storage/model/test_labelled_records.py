@@ -8,15 +8,14 @@ import msgspec
 import pytest
 
 from allsource.config.schema import Limits
-from allsource.node.requests.write.pending import size_in_record
 from allsource.node.requests.write.tag_quota import charge_quota
-from allsource.storage.embedded.log_repository import _WrittenLog
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.append import AppendRequest, append_part, check_append
+from allsource.storage.model.append import AppendRequest, append_part, check_append, size_in_record
 from allsource.storage.model.entry import EVENTS, HEADER_BYTES, Entry, NewAppend, decode_entry, make_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.labels import LABELS_MAX
+from allsource.storage.reading.log_view import LogView
 from tests.storage.logs import labelled, part
 
 PLAIN, OTHER = part("a", 1, 2), part("b{t}", 1, first_tag_number=1)
@@ -88,7 +87,7 @@ def test_an_append_with_invalid_labels_is_rejected(stream: str, labels: tuple) -
 
 
 def test_labels_count_towards_a_batch_and_a_tags_quota() -> None:
-    log, larger = _WrittenLog(MemoryStorage(), 0, lambda: 0), labelled(OTHER, "é" * 50)
+    log, larger = LogView(MemoryStorage(), 0, lambda: 0), labelled(OTHER, "é" * 50)
     assert size_in_record(larger) >= size_in_record(OTHER) + 100
     totals = [charge_quota(new, "ada", 1000, log).append.marks[0].position for new in (OTHER, larger)]
     assert totals[1] == totals[0] + 100

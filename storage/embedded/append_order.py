@@ -1,0 +1,64 @@
+"""Keeps appends in the order of their calls, although a large one lets other tasks run while it is packed.
+
+A program may start several appends to a stream at once, each expecting the version after the previous one.
+So a large append closes a gate behind itself, and later appends wait there. They pass it in one loop
+iteration, and can still share a write, which a lock would prevent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TypeVar
+
+_T = TypeVar("_T")
+
+
+class AppendOrder:
+    """After either method returns, the caller must decide its append without awaiting anything else."""
+
+    def __init__(self) -> None:
+        self._gate: asyncio.Event | None = None
+        """The newest gate, until it is open and everyone has passed it."""
+        self._waiting = 0
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether an append can go ahead without `wait`."""
+        return self._gate is None
+
+    async def wait(self) -> None:
+        """Return after the appends that were called earlier are decided."""
+        await self._pass(self._gate)
+
+    async def prepare(self, work: Awaitable[_T]) -> _T:
+        """Await `work` and then the earlier appends, while later ones wait."""
+        before, gate = self._gate, asyncio.Event()
+        self._gate = gate
+        try:
+            result = await work
+            await self._pass(before)
+            return result
+        finally:
+            if before is None or before.is_set():
+                self._open(gate)
+            else:  # this append has failed or is cancelled, and the later ones must still wait
+                asyncio.create_task(before.wait()).add_done_callback(lambda _: self._open(gate))
+
+    async def _pass(self, gate: asyncio.Event | None) -> None:
+        if gate is not None:
+            self._waiting += 1
+            try:
+                # Those whom an open gate has woken may not have run yet.
+                await (asyncio.sleep(0) if gate.is_set() else gate.wait())
+            finally:
+                self._waiting -= 1
+                self._clear()
+
+    def _open(self, gate: asyncio.Event) -> None:
+        gate.set()
+        self._clear()
+
+    def _clear(self) -> None:
+        if not self._waiting and self._gate is not None and self._gate.is_set():
+            self._gate = None

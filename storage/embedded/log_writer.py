@@ -1,0 +1,213 @@
+"""Collects the appends of one loop iteration, and stores them with one write and one sync.
+
+As on a node, each append is decided against a `LogView`, which includes the accepted appends that storage
+does not have yet. A read of their partition calls `flush` first. An accepted append is written even if its
+caller is cancelled, because later decisions build on it. If a write fails, its appends get the error.
+
+A node fills an entry with up to a thousand appends, and caches decoded entries for its readers. A
+repository has no such cache, and a read decodes the heads of a whole entry, so its entries stay small.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from allsource.storage.embedded.group_sync import GroupSync
+from allsource.storage.interface import Storage
+from allsource.storage.model.append import size_in_record
+from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, StoredAppend, make_entry
+from allsource.storage.model.errors import OutcomeUnknown
+from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.reading.log_view import LogView
+
+ENTRY_APPENDS_MAX = 16
+ENTRY_BYTES_MAX = 16 << 10
+"""A larger append gets an entry of its own."""
+WRITE_BYTES_MAX = 1 << 20
+"""A write that has reached this size does not wait for the end of the loop iteration."""
+_TERM = 1  # a single writer needs one term; a log from a node continues in its last term
+
+
+class _Batch:
+    """The appends that will form one entry."""
+
+    __slots__ = (
+        "appends",
+        "first_position",
+        "index",
+        "keeps_time",
+        "next_position",
+        "size",
+        "timestamp_us",
+    )
+
+    def __init__(self, index: int, first_position: int) -> None:
+        self.index = index
+        self.first_position = self.next_position = first_position
+        self.appends: list[NewAppend] = []
+        self.size = self.timestamp_us = 0
+        self.keeps_time = False
+        """Whether one of its appends needs exactly this timestamp."""
+
+    def accepts(self, size: int, timestamp_us: int) -> bool:
+        """Whether an append can join. The entry gets the latest timestamp of its appends."""
+        if self.keeps_time and timestamp_us != self.timestamp_us:
+            return False
+        return self.size + size <= ENTRY_BYTES_MAX and len(self.appends) < ENTRY_APPENDS_MAX
+
+
+class _Write:
+    """The batches of all partitions that share one write, and its outcome."""
+
+    __slots__ = ("appends", "batches", "done", "error", "size")
+
+    def __init__(self) -> None:
+        self.batches: dict[int, list[_Batch]] = {}
+        self.appends = self.size = 0
+        self.done = asyncio.Event()
+        self.error: Exception | None = None
+
+
+class LogWriter:
+    """The only writer of the logs of one opened storage."""
+
+    def __init__(
+        self,
+        storage: Callable[[], Storage],
+        sync: GroupSync,
+        end_of: Callable[[int], PartitionState],
+        window_start_us: Callable[[], int],
+        on_timers: Callable[[int], None],
+    ) -> None:
+        """`storage` raises if nothing may be written any more. `end_of` returns the end of a partition's
+        log, which each write advances. `on_timers` receives a partition whose timers a write changed."""
+        self._loop = asyncio.get_running_loop()
+        self._storage = storage
+        self._sync = sync
+        self._end_of = end_of
+        self._window_start_us = window_start_us
+        self._on_timers = on_timers
+        self._views: dict[int, LogView] = {}
+        self._open: _Write | None = None
+        self._yielding = 0
+        """How many callers are in their one loop iteration with an instant sync."""
+
+    def view(self, partition: int) -> LogView:
+        """The log against which the partition's next append is decided."""
+        view = self._views.get(partition)
+        if view is None:
+            view = self._views[partition] = LogView(self._storage(), partition, self._window_start_us)
+        return view
+
+    def is_ahead(self, partition: int) -> bool:
+        """Whether the partition has accepted appends that are not written yet."""
+        return self._open is not None and partition in self._open.batches
+
+    def newest_us(self, partition: int) -> int:
+        """The partition's newest timestamp, written or not."""
+        if self._open is not None and (batches := self._open.batches.get(partition)):
+            return batches[-1].timestamp_us
+        return self._end_of(partition).last_timestamp_us
+
+    async def append(
+        self, partition: int, new: NewAppend, timestamp_us: int, keeps_time: bool
+    ) -> tuple[StoredAppend, int]:
+        """Store an append that was just decided against `view`. When it is durable, return it and the
+        position after its entry. Unless it `keeps_time`, it may get the timestamp of a later append."""
+        write, blocks = self._open, False
+        if write is None:
+            write = self._open = _Write()
+            blocks = not self._yielding if self._sync.is_instant else self._sync.may_block()
+            if not blocks:
+                self._loop.call_soon(self.flush)
+        size = size_in_record(new)
+        batch = self._batch_for(write, partition, size, timestamp_us)
+        self._views[partition].decided(new, new_tuple(Place, (batch.index, len(batch.appends))))
+        position, parts = batch.next_position, new.append.parts
+        for part in parts:
+            batch.next_position += part.count
+        batch.appends.append(new)
+        batch.size += size
+        batch.timestamp_us = timestamp_us
+        batch.keeps_time |= keeps_time
+        write.appends += 1
+        write.size += size
+        if blocks or write.size >= WRITE_BYTES_MAX:
+            self.flush(blocks=blocks)
+        if self._sync.is_instant:
+            self._yielding += 1
+            try:
+                await asyncio.sleep(0)  # a loop of appends must not starve other tasks; `flush` runs first
+            finally:
+                self._yielding -= 1
+        else:
+            await write.done.wait()
+        if write.error is not None:
+            raise write.error
+        self._sync.check()
+        return StoredAppend(
+            partition, batch.index, position, parts, batch.timestamp_us
+        ), batch.next_position
+
+    def _batch_for(self, write: _Write, partition: int, size: int, timestamp_us: int) -> _Batch:
+        batches = write.batches.get(partition)
+        if batches is None:
+            end = self._end_of(partition)
+            batches = write.batches[partition] = [_Batch(end.last_index + 1, end.next_position)]
+        elif not batches[-1].accepts(size, timestamp_us):
+            batches.append(_Batch(batches[-1].index + 1, batches[-1].next_position))
+        return batches[-1]
+
+    def flush(self, *, blocks: bool = False) -> None:
+        """Write the accepted appends, and request their sync. Their callers get any error."""
+        write, self._open = self._open, None
+        if write is None:
+            return
+        changes = []
+        try:
+            for partition, batches in write.batches.items():
+                changes.append(self._change(partition, batches))
+            self._storage().write(changes)
+        except Exception as error:
+            self._fail(write, error)
+            return
+        except BaseException:  # Ctrl-C
+            self._fail(write, OutcomeUnknown("the write was interrupted, and may be stored"))
+            raise
+        for change in changes:
+            self._written(change.partition, change.entries[-1])
+        self._sync.request(write.done, write.appends, blocks=blocks)
+        for change in changes:
+            for entry in change.entries:
+                if entry.has_format_4 and any(append.timers for append in entry.appends):
+                    self._on_timers(change.partition)
+
+    def _change(self, partition: int, batches: list[_Batch]) -> PartitionWrite:
+        term = self._end_of(partition).last_term or _TERM
+        entries = [
+            make_entry(
+                partition=partition,
+                index=batch.index,
+                term=term,
+                kind=EVENTS,
+                first_position=batch.first_position,
+                timestamp_us=batch.timestamp_us,
+                appends=batch.appends,
+            )
+            for batch in batches
+        ]
+        return PartitionWrite(partition, HardState(term, "", batches[-1].index), None, entries)
+
+    def _written(self, partition: int, last: Entry) -> None:
+        end = self._end_of(partition)
+        end.last_index, end.next_position = last.index, last.next_position
+        end.last_timestamp_us = last.timestamp_us
+        self._views[partition].written()
+
+    def _fail(self, write: _Write, error: Exception) -> None:
+        for partition in write.batches:
+            self._views[partition].forget()
+        write.error = error
+        write.done.set()
