@@ -98,6 +98,14 @@ def test_the_headline_has_a_row_for_each_store_and_form(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+def test_the_embedded_store_is_measured_beside_its_peers(scratch):
+    options = ("--rounds", "1", "--seconds", "0.2", "--workload", "writer", "queries-400")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "embedded", *options)
+    durable, in_memory = [line.strip("| ").split(" | ")[1:] for line in table.splitlines()[2:]]
+    assert [cell[0].isdigit() for cell in durable + in_memory] == [True] * 4 + [False] * 2
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
 def test_conditional_appends_are_compared_with_plain_ones(scratch):
     options = ("--rounds", "1", "--seconds", "0.2", "--writers", "4")
     table = run(sys.executable, ROOT / "scripts/bench.py", "conditions", *options)

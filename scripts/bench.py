@@ -23,6 +23,7 @@ NAMES = (
     "tls",
     "fairness",
     "sizing",
+    "embedded",
     "storage",
     "queue",
 )
