@@ -65,6 +65,8 @@ class MemberFormats:
     def growth_refusal(self, members: Sequence[Member]) -> UpgradeRequired | None:
         """Why the cluster must not grow to these members now, or None if it may. An earlier release would
         drop `Member.machine` from the map, and then place two replicas on one machine."""
+        if any(member.machine for member in self._bootstrap.map.members):
+            return None  # earlier releases are excluded already, even a member that nobody has seen yet
         if any(member.machine for member in members):
             return self._refusal(FORMAT_WITH_LABELS, "a machine with several `processes`", "changed")
         if len(members) <= OLD_NODES_MAX:

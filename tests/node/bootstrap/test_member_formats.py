@@ -150,6 +150,7 @@ def test_processes_wait_for_every_member_and_then_exclude_old_nodes() -> None:
     assert node.formats.growth_refusal(members) is None
     node.members = members
     node.restart()
+    assert node.formats.growth_refusal(members) is None, "although n1-2 has not been seen"
     with pytest.raises(ProtocolError):
         node.meet(2, 3, r2=FormatReport(3, 3))
 
