@@ -122,6 +122,15 @@ def test_timers_are_measured_beside_a_cluster_without_them(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+def test_two_processes_are_compared_with_one(scratch):
+    options = ("--only", "gain", "--rounds", "1", "--seconds", "0.5", "--batch", "10", "--partitions", "4")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "processes", *options)
+    rows = [line.split() for line in table.splitlines()[1:]]
+    assert [row[:2] for row in rows] == [["1", "1"], ["1", "2"]]
+    assert all(int(row[2].replace(",", "")) > 0 for row in rows)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
 def test_find_is_measured_in_two_stores(scratch):
     options = ("--small", "200", "--large", "2000", "--searches", "2")
     table = run(sys.executable, ROOT / "scripts/bench.py", "find", *options)

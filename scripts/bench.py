@@ -22,6 +22,7 @@ NAMES = (
     "timers",
     "tls",
     "fairness",
+    "processes",
     "sizing",
     "embedded",
     "storage",
