@@ -238,14 +238,13 @@ class LogRepository(EventStreamRepository):
     ) -> AppendResult:
         storage, writer = self._storage, self._writer
         self._stored_end(partition)
-        log, checked_to = writer.view(partition), 0
+        log = writer.view(partition)
         while True:
-            decision, timestamp_us = decide(request, checked, log, False, checked_to), 0
-            if isinstance(decision, Unfinished):
-                checked_to = decision.checked_to
+            decision, timestamp_us = decide(request, checked, log), 0
+            while isinstance(decision, Unfinished):
                 await asyncio.sleep(0)
                 self._still(storage)
-                continue
+                decision = decide(request, checked, log, checked_to=decision.checked_to)
             if isinstance(decision, NewAppend):
                 given_us, newest_us = request.timestamp_us, writer.newest_us(partition)
                 timestamp_us = time_of_append(
@@ -261,13 +260,13 @@ class LogRepository(EventStreamRepository):
         match decision:
             case DuplicateIds((index, ordinal)):
                 entry = storage.entries_at(partition, [index])[0]
-                await self._wait_until_durable(partition, index)
+                await self._wait_for_cause(partition, index)
                 answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer
             case ExpectationFailed(error, index):
-                await self._wait_until_durable(partition, index)
+                await self._wait_for_cause(partition, index)
                 raise error
             case decided:
                 if (refusal := storage.pressure()) and refusal.applies_to(request):
@@ -275,6 +274,12 @@ class LogRepository(EventStreamRepository):
                 # The delays of timers count from the timestamp.
                 keeps_time = request.timestamp_us is not None or bool(request.timers)
                 return await self._write(partition, decided, timestamp_us, keeps_time)
+
+    async def _wait_for_cause(self, partition: int, index: int) -> None:
+        """Wait until the entry that decided an outcome is durable, and its own caller has been told."""
+        if self._sync.is_instant and index > self._durable[partition]:
+            await asyncio.sleep(0)
+        await self._wait_until_durable(partition, index)
 
     async def _write(
         self, partition: int, append: NewAppend, timestamp_us: int, keeps_time: bool
