@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, compress, islice, repeat
+from struct import Struct
 from typing import Any, NamedTuple, NoReturn, Self, TypeVar, overload
 from uuid import UUID
 
@@ -253,6 +254,7 @@ class StoredBatch(EventBatch):
 # -- ids
 
 _LAST_BYTES = [bytes([byte]) for byte in range(256)]
+_split_ids = Struct("16s" * 256).unpack
 
 
 def derived_ids(first: bytes, count: int) -> tuple[bytes, ...]:
@@ -267,7 +269,10 @@ def derived_ids(first: bytes, count: int) -> tuple[bytes, ...]:
     for start in range(0, count, 256):
         digest = blake2b(first + (start // 256).to_bytes(8), digest_size=8).digest()
         prefix = first[:7] + digest[:1] + bytes([digest[1] & 0x3F | 0x80]) + digest[2:]
-        ids += [prefix + last for last in _LAST_BYTES[: count - start]]
+        if count - start >= 128:  # cutting one string is quicker than joining 128 pairs
+            ids += _split_ids(prefix + prefix.join(_LAST_BYTES))[: count - start]
+        else:
+            ids += [prefix + last for last in _LAST_BYTES[: count - start]]
     if ids:
         ids[0] = first
     return tuple(ids)

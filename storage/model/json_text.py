@@ -13,6 +13,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from math import isfinite
 from typing import Any, NoReturn
 
@@ -142,8 +143,7 @@ def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
 def all_json(texts: Sequence[bytes]) -> bool:
     """Whether all texts pass the quick test of `check_json`, which has the last word if they do not."""
     try:
-        if not all(map(bytes.isascii, texts)):
-            deque(map(bytes.decode, texts), 0)
+        deque(map(bytes.decode, filterfalse(bytes.isascii, texts)), 0)
         deque(map(_skip, texts), 0)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
