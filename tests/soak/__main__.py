@@ -21,7 +21,7 @@ from allsource.cli.control.scratch import Scratch
 from allsource.cli.numbers import percentile
 from allsource.cli.targets import connect
 from tests.soak.judge import NodeUsage, judge_nodes, judge_terms, judge_writer
-from tests.soak.watch import NodeMonitor, resource_usage, terms
+from tests.soak.watch import NodeMonitor, loop_seconds, resource_usage, terms
 from tests.soak.writer import Writers, fill
 
 MIB = 1 << 20
@@ -36,14 +36,14 @@ async def soak(cluster: ClusterProcess, minutes: float, seed: int, kinds: list[s
         await fill(client, "warm")
         await Writers(client, "warm").run(10)
         alone = Writers(client, "alone")
-        await alone.run(30)
+        await _write(cluster, alone, 30, "alone")
         before = {node_id: resource_usage(cluster, node_id) for node_id in cluster.ids}
         terms_before = await terms(cluster)
         watch = NodeMonitor(cluster)
         watch.start()
         beside = Writers(client, "beside")
         abuse = asyncio.create_task(_abuse(cluster.config, minutes * 60, seed, kinds))
-        await beside.run(minutes * 60)
+        await _write(cluster, beside, minutes * 60, "beside it")
         counts = await abuse
         await watch.stop()
         after = await _calm(cluster, before, len(beside.latencies))
@@ -57,6 +57,14 @@ async def soak(cluster: ClusterProcess, minutes: float, seed: int, kinds: list[s
         *judge_nodes(before, after, len(beside.latencies)),
         *[f"{node_id} has ended" for node_id in cluster.ids if not cluster.nodes[node_id].running],
     ]
+
+
+async def _write(cluster: ClusterProcess, writers: Writers, seconds: float, phase: str) -> None:
+    """Run the writers, and print whether the nodes were busy or short of cores meanwhile."""
+    before = loop_seconds(cluster)
+    await writers.run(seconds)
+    ran, waited = [(now - was) / seconds for was, now in zip(before, loop_seconds(cluster), strict=True)]
+    print(f"event loops {phase}: each second they ran {ran:.2f} s and waited {waited:.2f} s for a core")
 
 
 async def _abuse(config: Path, seconds: float, seed: int, kinds: list[str]) -> dict[str, int]:

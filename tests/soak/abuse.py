@@ -28,10 +28,12 @@ from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.session import ClientSession
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
+from allsource.storage.model.pages import ReadPartition
 
 MIB = 1 << 20
 JSON = "application/json"
 MSGPACK = "application/msgpack"
+FLOOD_BYTES = "bytes read by the flood"
 
 RST = struct.pack("ii", 1, 0)
 """SO_LINGER of no seconds: closing sends a reset, as a killed client's kernel does."""
@@ -251,7 +253,7 @@ class Abuser:
                 data = await reader.read(65536)
                 if not data:
                     raise EOFError("the node hung up in the handshake")
-                session.receive(data)
+                list(session.receive(data))
             writer.writelines(session.take())
         except BaseException:
             writer.transport.abort()
@@ -287,29 +289,34 @@ class Abuser:
         finally:
             writer.transport.abort()
 
+    def _page_reads(self, session: ClientSession, pages: int, timeout_ms: int) -> list[bytes]:
+        """The frame of valid requests for this many full pages."""
+        for number in range(1, pages + 1):
+            partition = number % self.settings.partitions
+            session.request(number, timeout_ms, ReadPartition(partition, 1, 10_000, local=True))
+        return session.take()
+
     async def read_flood(self) -> None:
         """One small frame that asks for a thousand pages, some times over."""
-        reader, writer, _session = await self._native()
-        asks = [[i, 3000, 3, i % 32, 1, 10_000, True, ""] for i in range(1000)]
+        reader, writer, session = await self._native()
         try:
             for _ in range(3):
-                writer.write(encode_frame(msgpack.packb([32, asks])))
+                writer.writelines(self._page_reads(session, 1000, 3000))
             async with asyncio.timeout(4):
-                while await reader.read(1 << 20):
-                    pass
+                while data := await reader.read(1 << 20):
+                    self.counts[FLOOD_BYTES] += len(data)
         finally:
             writer.transport.abort()
 
     async def native_slow_reader(self) -> None:
         """Like `read_flood`, but never reads the responses."""
         writers = []
-        asks = [[i, 60_000, 3, i % 32, 1, 10_000, True, ""] for i in range(500)]
         try:
             for _ in range(5):
-                _reader, writer, _session = await self._native()
+                _reader, writer, session = await self._native()
                 writers.append(writer)
                 writer.transport.pause_reading()  # type: ignore[attr-defined]
-                writer.write(encode_frame(msgpack.packb([32, asks])))
+                writer.writelines(self._page_reads(session, 500, 60_000))
             await asyncio.sleep(10)
         finally:
             for writer in writers:
@@ -332,7 +339,7 @@ class Abuser:
                     type(self._client._config).client("not-the-secret-at-all"), nonce=os.urandom(32)
                 )
                 writer.writelines(session.take())
-                session.receive(await reader.read(65536))
+                list(session.receive(await reader.read(65536)))
                 writer.writelines(session.take())
             await asyncio.wait_for(reader.read(65536), 3)
         finally:

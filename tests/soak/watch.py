@@ -37,6 +37,12 @@ def resource_usage(cluster: ClusterProcess, node_id: str) -> NodeUsage:
     )
 
 
+def loop_seconds(cluster: ClusterProcess) -> tuple[float, float]:
+    """How long the nodes' event loops have run, and how long they have waited for a core, in total."""
+    stats = [Path(f"/proc/{node.pid}/schedstat").read_text().split() for node in cluster.nodes.values()]
+    return sum(int(stat[0]) for stat in stats) / 1e9, sum(int(stat[1]) for stat in stats) / 1e9
+
+
 async def terms(cluster: ClusterProcess) -> list[int]:
     """The term of each partition, as its leader reports it."""
     found: dict[int, int] = {}
