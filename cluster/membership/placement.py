@@ -22,7 +22,7 @@ on membership. `owners` also depends on liveness. A false suspicion therefore mo
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Sequence
 
 ReplicaSets = tuple[tuple[str, ...], ...]
@@ -82,7 +82,8 @@ def owners(
     """The preferred leader of each partition; None where no replica is healthy."""
     choices = [_choices(group, healthy, yielding) for group in replicas]
     owner = [candidates[0] if candidates else None for candidates in choices]
-    owned = {member: owner.count(member) for group in choices for member in group}
+    counts = Counter(owner)
+    owned = {member: counts[member] for group in choices for member in group}
     dealt = [p for p, member in enumerate(owner) if member is not None and member != replicas[p][0]]
     while even_out(owner, owned, choices, dealt):
         pass
@@ -108,20 +109,27 @@ def even_out(
     Chains from a member to one with at least two fewer always can (Harvey, Ladner, Lovász, Tamir,
     "Semi-matchings for bipartite graphs and load balancing", 2003).
     """
+    movable: defaultdict[str | None, list[int]] = defaultdict(list)
+    for partition in dealt:
+        movable[owner[partition]].append(partition)
+    # Member -> the partition that it would take over. The searches share this: a member that led nowhere
+    # from one start leads nowhere from a start with fewer partitions.
+    came_by: dict[str, int] = {}
     for start in sorted(owned, key=lambda member: (-owned[member], member)):
-        came_by: dict[str, int] = {start: -1}  # member -> the partition that it would take over
+        if start in came_by:
+            continue
+        came_by[start] = -1
         queue = deque([start])
         while queue:
             giver = queue.popleft()
             if owned[giver] <= owned[start] - 2:
                 _hand_on(owner, owned, came_by, giver)
                 return True
-            for partition in dealt:
-                if owner[partition] == giver:
-                    for taker in choices[partition]:
-                        if taker not in came_by:
-                            came_by[taker] = partition
-                            queue.append(taker)
+            for partition in movable[giver]:
+                for taker in choices[partition]:
+                    if taker not in came_by:
+                        came_by[taker] = partition
+                        queue.append(taker)
     return False
 
 
