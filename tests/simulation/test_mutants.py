@@ -59,7 +59,7 @@ def test_a_mutant_is_detected(name: str) -> None:
     )
 
 
-@pytest.mark.parametrize("theme", THEMES)
+@pytest.mark.parametrize("theme", [theme for theme in THEMES if theme != "large"])
 def test_the_themes_that_catch_the_mutants_pass_without_them(theme: str) -> None:
     failures = [outcome for outcome in run_many(range(10), theme=theme) if outcome.failed]
     assert not failures, "\n".join(describe_failure(outcome, theme=theme) for outcome in failures)

@@ -9,12 +9,15 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from allsource.cluster.consensus.multiraft import ConsensusConfig
 from tests.simulation.draw import draw_plan
-from tests.simulation.run import describe_failure, run_many, run_seed
+from tests.simulation.plan import DiskPlan, Fault, NetworkPlan
+from tests.simulation.run import describe_failure, run_many, run_plan, run_seed
 from tests.simulation.simulation import Simulation
 
 SEEDS_PER_TEST = 10
@@ -135,3 +138,38 @@ def test_a_failure_is_reported_with_its_replay_command() -> None:
     told = describe_failure(outcome, "rule-4-truncate")
     assert "scripts/simulate --seed 0 --mutant rule-4-truncate --trace" in told
     assert "truncates" in told
+
+
+@pytest.mark.long
+def test_the_largest_cluster_survives_crashes_a_pause_and_a_split() -> None:
+    """A plan of the theme `large` with few partitions, and with few heartbeats per suspicion timeout."""
+    plan = draw_plan(0, "large")
+    faults = (
+        Fault("crash_leader", 400_000, 400_000, (0,)),
+        Fault("pause_leader", 500_000, 400_000, (1,)),
+        Fault("halves", 700_000, 400_000, tuple(range(plan.nodes))),
+    )
+    outcome = run_plan(
+        replace(
+            plan,
+            partitions=4,
+            replication_factor=3,
+            founders=0,
+            consensus=ConsensusConfig(heartbeat_us=100_000, suspicion_us=300_000),
+            network=NetworkPlan(),
+            disk=DiskPlan(),
+            duration_us=1_200_000,
+            faults=faults,
+            real_node=False,
+            minority="crash",
+        )
+    )
+    assert not outcome.failed, outcome.complaint
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(4))
+def test_schedules_of_the_largest_cluster_hold(seed: int) -> None:
+    outcome = run_seed(seed, theme="large")
+    assert not outcome.failed, describe_failure(outcome, theme="large")

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
+from allsource.config.schema import NODES_MAX
 from tests.simulation.disasters import DISASTERS
 from tests.simulation.mixture import KINDS, draw_faults, draw_targets
 from tests.simulation.plan import (
@@ -388,6 +389,31 @@ def _members(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _large(plan: Plan, random: Random) -> Plan:
+    """The largest cluster, often with fewer partitions than nodes. Every other one has a cluster map, and
+    grows to that size or loses members while the faults go on."""
+    suspicion_us = plan.consensus.suspicion_us
+    duration_us = 8 * suspicion_us
+    has_map = random.random() < 0.5
+    taste = KINDS | (dict.fromkeys(MEMBERSHIP, 4.0) if has_map else {})
+    faults: tuple[Fault, ...] = ()
+    while len(faults) < 8:
+        faults = draw_faults(random, taste, NODES_MAX, plan.consensus, duration_us)
+    return replace(
+        plan,
+        nodes=NODES_MAX,
+        founders=random.choice((NODES_MAX - 2, NODES_MAX)) if has_map else 0,
+        partitions=random.choice((8, 32, 64)),
+        replication_factor=random.choice((3, 3, 5)),
+        consensus=replace(plan.consensus, catch_up_bytes_per_s=32 << 20),
+        load=replace(plan.load, streams=1),
+        skew=tuple(random.choice((1.0, random.uniform(0.95, 1.05))) for _ in range(NODES_MAX)),
+        duration_us=duration_us,
+        faults=faults,
+        minority="as_is" if has_map else plan.minority,
+    )
+
+
 def _exchanges(plan: Plan, random: Random) -> Plan:
     """One partition whose voters change constantly while its leaders fail, mostly just after an election or
     a commit, which may be a change of voters. Or the cluster splits in two, and each half would have a
@@ -622,5 +648,6 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "disasters": (0, _disasters),  # `draw` gives it every other seed of `members`
     "deletion": (0, _deletion),  # `draw` gives it every fifth seed
     "absences": (0, _absences),
+    "large": (0, _large),
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""
