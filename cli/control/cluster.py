@@ -33,6 +33,8 @@ READY_TIMEOUT_S = 60.0
 """How long a cluster may take to start on a busy machine. It is reached only when something is wrong."""
 
 _POLL_S = 0.02
+_POLLED_NODES = 6
+"""Above this size, the polling interval grows like the cost of a round: every node describes every node."""
 _STOP_GRACE_S = 10.0
 _HTTP_TIMEOUT = aiohttp.ClientTimeout(total=10)
 
@@ -111,10 +113,10 @@ class ClusterProcess:
     ) -> None:
         """`nodes`: existing processes to use; by default new ones, which log next to the config file.
         `poll_s`: the polling interval while waiting. The short default adds load, since each response takes
-        a node a millisecond or more."""
-        self._poll_s = poll_s
+        a node a millisecond or more. A large cluster is therefore polled less often."""
         self.config = config
         self.settings = local_settings(config)
+        self._poll_s = poll_s * max(1.0, (len(self.settings.nodes) / _POLLED_NODES) ** 2)
         self.is_adopted = nodes is not None
         """Whether another program started the nodes."""
         self._gone: set[str] = set()
