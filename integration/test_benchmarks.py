@@ -143,3 +143,10 @@ def test_ordered_reading_is_compared_with_unordered_reading(scratch):
     table = run(sys.executable, ROOT / "scripts/bench.py", "ordering", *options)
     assert [table.count(row) for row in ("of unordered", "MiB at most", "p99", "idle")] == [2, 2, 4, 1]
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+def test_the_idle_cost_is_measured_with_slower_heartbeats_where_needed(scratch):
+    options = ("--nodes", "3", "--seconds", "0.3", "--heartbeats-per-core", "30")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "idle", *options)
+    assert re.search(r"\| 3 \| 32 \| [12]00 \| \d+ \| [1-9]\d+ \| [\d.]+% \|", table)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])

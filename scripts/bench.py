@@ -27,6 +27,7 @@ NAMES = (
     "embedded",
     "storage",
     "queue",
+    "idle",
 )
 
 if __name__ == "__main__":
