@@ -96,7 +96,7 @@ def reject_misplaced_data(settings: Settings, file: Path, node_ids: Sequence[str
 class OutsideVolume(click.ClickException):
     """A data directory would be created outside the volume that holds its machine's first one."""
 
-    exit_code = MisplacedData.exit_code
+    exit_code = 73  # EX_CANTCREAT
 
 
 def reject_leaving_a_volume(settings: Settings, nodes: Sequence[NodeSettings]) -> None:
