@@ -49,12 +49,13 @@ def _survivors_frozen() -> None:
 @pytest.fixture(autouse=True, scope="session")
 def _ports_of_this_worker() -> Iterator[None]:
     """Give each xdist worker its own ports. A port looks free while its node is starting or down, so
-    another worker could otherwise take it."""
+    another worker could otherwise take it. They come in blocks, because `processes` needs consecutive
+    ports."""
     workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
     is_free = ports._is_free
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ports, "_is_free", lambda port: port % workers == worker and is_free(port))
+        patch.setattr(ports, "_is_free", lambda port: port // 128 % workers == worker and is_free(port))
         yield
 
 
