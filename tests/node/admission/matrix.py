@@ -381,6 +381,7 @@ COMMANDS = [
     Command("checkpoint remove monday", OPS),
     Command("backup status", OPS),
     Command("cluster status --config FILE", EVERYBODY),
+    Command("cluster found --config THREE --without third --yes", ADMIN),
     Command(_JOIN, ADMIN, before=_LEAVE),
     Command(_LEAVE, ADMIN, before=_JOIN),
     Command(

@@ -63,11 +63,15 @@ class Shop:
             client.group("billing").pause()
             client.set_retention([{"prefix": "invoice-", "max_age": "30d"}])
             cluster_id = client.cluster()["cluster_id"]
-        self._files = {word: folder / word for word in ("FILE", "ORDERS", "LINES", "NEW", "DEST", "token")}
+        self._files = {
+            word: folder / word for word in ("FILE", "THREE", "ORDERS", "LINES", "NEW", "DEST", "token")
+        }
         port, http_port = (int(one.rpartition(":")[2]) for one in (node.address, node.http))
         self._files["FILE"].write_text(
             FILE.format(cluster_id=cluster_id, port=port, http_port=http_port), encoding="utf-8"
         )
+        third = "  - {id: third, host: 127.0.0.1, port: 3, http_port: 4}\n"
+        self._files["THREE"].write_text(self._files["FILE"].read_text() + third)
         self._files["LINES"].write_text(
             f'{{"id": "{cluster_id}", "stream": "order-9", "type": "T", "data": 1}}\n'
         )
