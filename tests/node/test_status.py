@@ -174,7 +174,8 @@ async def test_a_node_is_ready_once_it_has_caught_up(monkeypatch: pytest.MonkeyP
             assert view.waits_for_in_part() == view.waits_for()
             await until(lambda: ["n3" in why for why in cluster.views["n1"].stop_waits_for()] == [True])
         await until(lambda: view.is_ready and not view.waits_for_in_part())
-        await until(lambda: not cluster.views["n1"].stop_waits_for())
+        # A partition has no leader for a moment when its leadership returns to n3.
+        await until(lambda: not cluster.views["n1"].stop_waits_for() and view.is_ready)
         cluster.members["n3"].core.groups[0].leader_commit += 9
         assert view.is_ready, "it may fall behind later, and serves all the same"
 
