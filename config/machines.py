@@ -5,7 +5,7 @@ of the entry, so raising `processes` keeps its data. The second node of `n1` is 
 and the directory `<data_dir>-2`.
 
 All readers of a file must agree on its nodes, and only a machine itself knows its cores. With `auto`, the
-file therefore lists only the first node, which takes part in the founding. The others are *optional*: the
+file therefore lists only the first node, which is a founder of the cluster. The others are *optional*: the
 file reserves their ids and ports, the machine decides how many to run, and they join the cluster.
 """
 

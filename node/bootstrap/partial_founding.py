@@ -47,7 +47,7 @@ class PartialFounding:
         self._reconnect = reconnect
 
     def status(self, without: Collection[str]) -> FounderStatus:
-        """How far this node is with that founding. Raises `InvalidRequest` if it can never take part."""
+        """How far this node is with that founding. Raises `InvalidRequest` if it cannot agree to it."""
         bootstrap = self._bootstrap
         if bootstrap.join_state is not JoinState.FORMING:
             return FounderStatus(FounderState.MEMBER, self._me.replica_id, ())
