@@ -3,7 +3,8 @@
 An event's timestamp is the time at which its leader accepted it, and timestamps never decrease within a
 partition. A leader whose clock briefly jumped a year ahead would thus date all later events of its
 partitions a year ahead. To prevent that, each heartbeat carries its sender's time, and a leader whose clock
-is more than a few seconds from the median uses the median.
+is more than a few seconds from the median uses the median. The nodes of a machine share its clock, so a
+*peer* here is another machine. Otherwise a machine with many processes could outvote all others.
 
 An even number of clocks, such as two of three nodes, has no majority. Of the middle two, the one that
 continues the previous median then counts. Without a previous median it is the later one, because retention

@@ -96,6 +96,10 @@ class ClusterMap:
         """The member with this id, or None."""
         return next((member for member in self.members if member.id == node), None)
 
+    def machines(self) -> dict[str, str]:
+        """By member, the id of the first node of its machine."""
+        return {member.id: member.machine or member.id for member in self.members}
+
     def nodes_of(self, partition: int) -> tuple[str, ...]:
         """The nodes that should host a partition, the preferred leader first."""
         return tuple(map(node_of, self.replicas[partition]))

@@ -71,6 +71,7 @@ class Reconciler:
         the reason when this node is no longer a member.
         """
         self.map = present
+        self.machines = present.machines()
         self._node_id = node_id
         self._local = local
         self._store = store
@@ -143,6 +144,7 @@ class Reconciler:
 
     def _adopt(self, newest: ClusterMap) -> None:
         before, self.map = self.map, newest
+        self.machines = newest.machines()
         self._log.info("applying a new cluster map", version=newest.version, members=len(newest.members))
         if newest.member(self._node_id) is None:
             self._left(

@@ -203,7 +203,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         service.submit,
         refusal=context.deletion_refusal,
         steady_us=clocks.steady,
-        earliest_us=lambda: _earliest_us(cluster_clock, clocks, len(reconciler.map.members)),
+        earliest_us=lambda: _earliest_us(cluster_clock, clocks, reconciler.machines),
         timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
         log=log,
     )
@@ -215,7 +215,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         settings.limits,
         quarantine=driver.quarantine,
         steady_us=clocks.steady,
-        earliest_us=lambda: _earliest_us(cluster_clock, clocks, len(reconciler.map.members)),
+        earliest_us=lambda: _earliest_us(cluster_clock, clocks, reconciler.machines),
         timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
         log=log,
     )
@@ -290,10 +290,12 @@ def build_member(context: ReplicaContext) -> ServingNode:
     )
 
 
-def _earliest_us(cluster_clock: ClusterClock, clocks: Clocks, members: int) -> int:
-    """The time by which events expire and timers fire, or 0 while this node has peers and knows only its
-    own clock."""
-    return clocks.wall() if members == 1 else cluster_clock.earliest(clocks.wall(), clocks.steady())
+def _earliest_us(cluster_clock: ClusterClock, clocks: Clocks, machines: Mapping[str, str]) -> int:
+    """The time by which events expire and timers fire, or 0 while the cluster has other machines and this
+    node knows only its own clock."""
+    if len(set(machines.values())) == 1:
+        return clocks.wall()
+    return cluster_clock.earliest(clocks.wall(), clocks.steady())
 
 
 def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, PartitionState]) -> None:

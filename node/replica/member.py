@@ -159,8 +159,9 @@ class ServingNode:
     def beat(self, peer: str, beat: Heartbeat) -> None:
         """Handle a peer's heartbeat."""
         self.driver.beat(peer, beat)
-        if beat.wall_us:
-            self._cluster_clock.heard(peer, beat.wall_us, self._clock())
+        machine = self.reconciler.machines.get(peer, peer)
+        if beat.wall_us and machine != self.reconciler.machines.get(self.core.node_id):
+            self._cluster_clock.heard(machine, beat.wall_us, self._clock())
         self._instruments.beat_received()
         self._peers.poll()
         self.activity.heard(peer, beat)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
+from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, ReadTimers
 from allsource.storage.interface import Refusal
 from allsource.storage.model.answers import StreamAppend
@@ -52,6 +54,24 @@ async def test_a_wrong_clock_of_the_leader_fires_nothing_early(ahead_s):
         await until(lambda: has_fired(cluster, STREAMS[0]) or has_fired(cluster, STREAMS[1]))
         assert wall_us() >= began_us + 300_000
         await until(lambda: has_fired(cluster, *STREAMS[:2]))
+
+
+async def test_a_machine_has_one_clock_however_many_nodes_it_runs():
+    cluster = Cluster(5)
+    large = ("n3", "n4", "n5")
+    nodes = [replace(one, machine="n3") if one.id in large[1:] else one for one in cluster.settings.nodes]
+    cluster.settings = replace(cluster.settings, nodes=tuple(nodes))
+    cluster.map = founding_map(cluster.settings)
+    cluster.ahead_us = dict.fromkeys(large, 3600 * 1_000_000)
+    async with cluster:
+        for member in cluster.members.values():
+            await until(lambda member=member: len(member.core.registry.healthy_nodes()) == 5)
+            await until(lambda member=member: member.clock_watch.warnings())
+        streams = [streams_in(partition, 1)[0] for partition in range(cluster.settings.partitions)]
+        for stream in streams:
+            result = await append(cluster, stream, [event()])
+            assert result.timestamp_us <= wall_us()
+        assert all("node n3 " in warning for warning in cluster.members["n1"].clock_watch.warnings())
 
 
 async def test_timestamps_that_a_writer_has_pushed_ahead_fire_nothing_early():
