@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -25,7 +26,7 @@ PARTITIONS, FOUNDERS = 3, 3
 TIMEOUT_S = 60
 """The timeout of every request. It is reached only when something is wrong."""
 SECRET = "lifecycle-clients"
-_PORTS = cycle(free_ports(200))
+_PORTS = cycle(free_ports(200, span=2))
 
 
 class RetryingClient(Client):
@@ -79,11 +80,25 @@ class Cluster:
         self.write_config()
         return node
 
+    def add_process(self) -> str:
+        """Give the first machine a second process in the config file, and return its id."""
+        first = self.members[min(self.members)]
+        node = f"{first['id']}-2"
+        self.members[node] = first | {"id": node, "port": first["port"] + 1}
+        self.write_config()
+        return node
+
+    @property
+    def second_processes(self) -> list[str]:
+        return [node for node in self.members if node.endswith("-2")]
+
     async def discard(self, node: str) -> None:
         """Stop a node that the cluster has removed, and delete its data."""
         await self.kill(node)
         if self.postgres:
-            await self._sql(f"DROP SCHEMA allsource_{node} CASCADE", self._dsn)
+            await self._sql(f'DROP SCHEMA "allsource_{node}" CASCADE', self._dsn)
+        if (self.directory / node).exists():
+            shutil.rmtree(self.directory / node)
 
     def write_config(self) -> None:
         settings = {
@@ -99,7 +114,11 @@ class Cluster:
             if self._dsn
             else {"write_buffer_bytes": "1MiB"},
             "scavenge": {"deduplication_window": "30m"},
-            "nodes": list(self.members.values()),
+            "nodes": [
+                entry | ({"processes": 2} if f"{node}-2" in self.members else {})
+                for node, entry in self.members.items()
+                if node not in self.second_processes
+            ],
         }
         self.config.touch(mode=0o600)
         self.config.write_text(yaml.safe_dump(settings))

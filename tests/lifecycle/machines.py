@@ -51,8 +51,12 @@ Kill = Callable[[], Awaitable[None]]
 _real_time_ns = time.time_ns
 
 
+def _machine_number(node: str) -> int:
+    return int(node[1:].partition("-")[0])
+
+
 class Clocks:
-    """Wall clocks in a file that processes share: the true time, and the error of each node `nNUMBER`."""
+    """Wall clocks in a file that processes share: the true time, and the error of each machine."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -65,11 +69,11 @@ class Clocks:
         self._offsets_s[0] += seconds
 
     def set_error(self, node: str, seconds: int) -> None:
-        self._offsets_s[int(node[1:])] = seconds
+        self._offsets_s[_machine_number(node)] = seconds
 
     def now_us(self, node: str = "") -> int:
         """The time on a node's clock, or the true time."""
-        error_s = self._offsets_s[int(node[1:])] if node else 0
+        error_s = self._offsets_s[_machine_number(node)] if node else 0
         return _real_time_ns() // 1000 + (self._offsets_s[0] + error_s) * 1_000_000
 
     @contextmanager
@@ -156,7 +160,7 @@ class Processes:
         self._program = sys.executable, "-m", __name__, str(clocks.path)
 
     async def start(self, config: Path, node: str) -> Kill:
-        command = [*self._program, node, "node", str(config), "--id", node]
+        command = [*self._program, node, "node", str(config), "--id", node, "--single"]
         process = NodeProcess(node, command, output=config.with_name(f"{node}.log"))
         process.start()
         return lambda: asyncio.to_thread(kill_all, [process])

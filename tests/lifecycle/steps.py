@@ -831,13 +831,13 @@ async def restart_node(world: World) -> None:
 
 @step(2, which=range(4))
 async def move_partitions(world: World, which: int) -> None:
-    """Add a fourth node, or remove one of four."""
+    """Add a fourth node, on a new machine or as a second process, or remove one of four."""
     cluster = world.cluster
     only_if(cluster.is_complete)
     if len(cluster.members) == FOUNDERS:
-        await start_nodes(world, cluster.add_member())
+        await start_nodes(world, cluster.add_process() if which % 2 else cluster.add_member())
     else:
-        del cluster.members[sorted(cluster.members)[which]]
+        del cluster.members[(cluster.second_processes or [sorted(cluster.members)[which]])[0]]
         cluster.write_config()
     await world.run("cluster", "apply", cluster.config, "--yes", connects=False)
     for node in cluster.running.keys() - cluster.members.keys():

@@ -27,7 +27,7 @@ EVERY_STEP = parse("""
     move_partitions(0); purge_backups(False); set_policy('log-', 'count', False); append('order-4', 2);
     backup(False); restore(0, 1, True); replace_filter('search', 'orders'); reset_group('search', 'start');
     stop_member('search', True); subscribe('ordered');
-    resume_policies(); delete_group('search'); migrate(); subscribe('orders');
+    resume_policies(); delete_group('search'); move_partitions(1); migrate(); subscribe('orders');
     react(); subscribe('ordered'); migrate(True); subscribe('ordered'); subscribe('ordered');
     cancel_timer('log-1'); pass_time();
     take_seat('order-b-{hall}', 'delete'); apply_to_new_machines()
