@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import random
 import socket
+from collections import deque
 from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
 _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _LOWEST = 10_000
+_recent: deque[int] = deque(maxlen=256)
+"""The ports that this process was given last. They look free until their nodes start."""
 
 
 def free_ports(count: int, span: int = 1) -> list[int]:
@@ -19,14 +22,15 @@ def free_ports(count: int, span: int = 1) -> list[int]:
     attempt may get that same port as its source, connect to itself, and stop the node from restarting.
     """
     highest = _first_ephemeral_port() - span
-    ports: set[int] = set()
-    while len(ports) < count:
-        port = random.SystemRandom().randint(_LOWEST, highest)
-        if all(abs(port - other) >= span for other in ports) and all(
-            map(_is_free, range(port, port + span))
-        ):
-            ports.add(port)
-    return list(ports)
+    taken, firsts = set(_recent), list[int]()
+    while len(firsts) < count:
+        first = random.SystemRandom().randint(_LOWEST, highest)
+        ports = range(first, first + span)
+        if taken.isdisjoint(ports) and all(map(_is_free, ports)):
+            firsts.append(first)
+            taken.update(ports)
+            _recent.extend(ports)
+    return firsts
 
 
 def _first_ephemeral_port() -> int:
