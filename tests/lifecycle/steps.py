@@ -837,7 +837,9 @@ async def move_partitions(world: World, which: int) -> None:
     if len(cluster.members) == FOUNDERS:
         await start_nodes(world, cluster.add_process() if which % 2 else cluster.add_member())
     else:
-        del cluster.members[(cluster.second_processes or [sorted(cluster.members)[which]])[0]]
+        # A machine's first node cannot leave without its second one.
+        removable = cluster.second_processes or sorted(cluster.members)
+        del cluster.members[removable[which % len(removable)]]
         cluster.write_config()
     await world.run("cluster", "apply", cluster.config, "--yes", connects=False)
     for node in cluster.running.keys() - cluster.members.keys():
