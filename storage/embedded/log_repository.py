@@ -15,6 +15,7 @@ import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from operator import attrgetter
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
@@ -33,7 +34,7 @@ from allsource.storage.embedded.scavenging import (
     ScavengedStore,
     ScavengeResult,
 )
-from allsource.storage.embedded.stream_repository import EventStreamRepository
+from allsource.storage.embedded.stream_repository import EventStreamRepository, ValidAppend
 from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model import timer_records
@@ -53,7 +54,13 @@ from allsource.storage.model.append import (
     result_of_retry,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.chunks import COMPRESS_FROM, CheckedEvents, PackedEvent
+from allsource.storage.model.chunks import (
+    CHUNK_EVENTS_MAX,
+    COMPRESS_FROM,
+    CheckedEvents,
+    PackedEvent,
+    pack_chunks,
+)
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.deletions import (
     head_of,
@@ -105,7 +112,11 @@ from allsource.storage.reading.reader import LogReader
 from allsource.storage.reading.timers import NEVER, QueuePage, TimerQueue, TimersAsOf, timer_page, timers_at
 
 LARGE_APPEND_BYTES = 128 << 10
-"""From this size, other tasks run between packing and validating an append, and a thread compresses it."""
+"""From this size, an append is prepared in steps, and a thread compresses it."""
+_STEP_EVENTS = 4 * CHUNK_EVENTS_MAX
+"""How many events one step packs. It is a whole number of chunks, so the steps do not change the chunks.
+Smaller steps cost throughput, and do not shorten a read's wait."""
+_chunks_of = attrgetter("chunks")
 _PAGE = 1000
 _PAGE_LIMITS = Limits(read_bytes_max=256 << 10)
 """The limits of one page. Other tasks run between the pages of a scan."""
@@ -115,6 +126,7 @@ class LogRepository(EventStreamRepository):
     """An `EventStreamRepository` that keeps its events in the logs of a `Storage`."""
 
     _compresses_later = True
+    _packed_max = _STEP_EVENTS
 
     def __init__(
         self,
@@ -214,20 +226,45 @@ class LogRepository(EventStreamRepository):
     async def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
-        size = request.data_bytes()
-        if size >= LARGE_APPEND_BYTES and has_other_work(asyncio.get_running_loop()):
+        size, is_packed = request.data_bytes(), all(map(_chunks_of, request.parts))
+        if not is_packed or size >= LARGE_APPEND_BYTES:
             storage = self._storage
             events = [tuple(some) for some in events]  # the caller may reuse its list meanwhile
-            work = in_thread(compressed, request) if self._compresses else asyncio.sleep(0, request)
-            request = await self._order.prepare(work)
+            valid = await self._order.prepare(self._validated_in_steps(request, events))
             self._still(storage)
-            return await super()._append_checked(request, events)
+            return await self._append_valid(*valid)
         if size >= COMPRESS_FROM and self._compresses:
             request = compressed(request)
+        valid = self._validated(request, events)
         if not self._order.is_clear:
-            events = [tuple(some) for some in events]
             await self._order.wait()
-        return await super()._append_checked(request, events)
+        return await self._append_valid(*valid)
+
+    async def _validated_in_steps(
+        self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
+    ) -> ValidAppend:
+        """Pack, compress and validate a large append. Other tasks, if there are any, run between the
+        steps. No step changes the store, so a cancellation leaves nothing behind."""
+        is_shared = has_other_work(asyncio.get_running_loop())
+        parts = []
+        for part, rows in zip(request.parts, events, strict=True):
+            chunks = part.chunks
+            for start in range(0, 0 if chunks else len(rows), _STEP_EVENTS):
+                if is_shared:
+                    await asyncio.sleep(0)
+                chunks += pack_chunks(rows[start : start + _STEP_EVENTS], compress=False)
+            parts.append(part._replace(chunks=chunks))
+        request = request._replace(parts=tuple(parts))
+        if self._compresses and is_shared and request.data_bytes() >= LARGE_APPEND_BYTES:
+            request = await in_thread(compressed, request)
+        elif self._compresses:
+            request = compressed(request)
+        elif is_shared:
+            await asyncio.sleep(0)
+        valid = self._validated(request, events)
+        if is_shared and sum(map(len, events)) > _STEP_EVENTS:
+            await asyncio.sleep(0)
+        return valid
 
     async def _append_own(self, request: AppendRequest) -> AppendResult:
         await self._order.wait()

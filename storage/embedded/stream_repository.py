@@ -124,6 +124,9 @@ _OWN_LIMITS = Limits()
 """Limits that an application has lowered for its events do not apply to deletions and policies."""
 _NO_OPTIONS = nullcontext()
 
+ValidAppend = tuple[int, AppendRequest, Sequence[CheckedEvents]]
+"""An append's partition, its request, and the result of `check_append`."""
+
 
 class EventStreamRepository(ABC):
     """An event store with atomic, durable, idempotent appends. It belongs to one event loop. Use it in
@@ -138,6 +141,8 @@ class EventStreamRepository(ABC):
     """Whether events are compressed. False where compression saves no disk space."""
     _compresses_later: ClassVar[bool] = False
     """Whether `_append_checked` receives plain chunks, and compresses them itself."""
+    _packed_max: ClassVar[int | None] = None
+    """`_append_checked` receives a part of more events without chunks, and packs them itself."""
     _poll_every_s: ClassVar[float] = 1.0
     """How often subscriptions poll for events that other processes have appended."""
     _may_lag = False
@@ -389,7 +394,7 @@ class EventStreamRepository(ABC):
             marks,
             fail_if,
             compress=self._compresses and not self._compresses_later,
-            part_of=partial(append_part, rows=rows),
+            part_of=partial(append_part, rows=rows, packed_max=self._packed_max),
         )
         return await self._append_checked(queries.with_timestamp(request, timestamp), rows)
 
@@ -404,14 +409,20 @@ class EventStreamRepository(ABC):
     async def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
+        return await self._append_valid(*self._validated(request, events))
+
+    def _validated(self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]) -> ValidAppend:
         partition = partition_of_append(request, self.partition_count)
         if partition == self.partition_count:  # at most a format-1 stream, which was hashed like any name
             if len({part.stream for part in request.parts}) > 1:
                 raise InvalidRequest("these streams are in different partitions", reason="cross_partition")
             partition = partition_of_tag(request.parts[0].stream, self.partition_count)
         # An embedded store has no system streams; `append_part` has warned about a reserved name.
-        checked = check_append(request, self._limits, is_system=True, events=events)
-        del events  # already packed; the garbage collector need not scan them during the sync
+        return partition, request, check_append(request, self._limits, is_system=True, events=events)
+
+    async def _append_valid(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
         if IN_BATCH_HANDLER.get() and request.parts:
 
             async def send(rest: AppendRequest) -> AppendResult:

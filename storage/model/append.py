@@ -266,9 +266,11 @@ def append_part(
     *,
     compress: bool = True,
     rows: list[Any] | None = None,
+    packed_max: int | None = None,
 ) -> AppendPart:
     """The events for one stream, packed, from a caller's values; raises `InvalidRequest`. `rows` receives
-    the events in the form that `check_append` takes."""
+    the events in the form that `check_append` takes. A part of more than `packed_max` events gets no
+    chunks, and the caller must pack its `rows`."""
     check_stream_id(stream)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
     if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
@@ -276,6 +278,8 @@ def append_part(
     packed = rows_of(events)
     if rows is not None:
         rows.append(packed)
+    if packed_max is not None and len(packed) > packed_max:
+        return AppendPart(stream, expected, ())
     return new_tuple(AppendPart, (stream, expected, pack_chunks(packed, compress=compress)))
 
 

@@ -12,13 +12,13 @@ from socket import socketpair
 
 import pytest
 
-from allsource import BlockingRepository, Condition, Match, NewEvent, StreamAppend, Timer
+from allsource import BlockingRepository, Condition, Match, NewEvent, StreamAppend, Timer, open_repository
 from allsource.storage.embedded import group_sync, log_repository
 from allsource.storage.embedded.group_sync import LONE_SYNCS_MIN, QUICK_US
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.log_writer import ENTRY_APPENDS_MAX
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.chunks import ZSTD
+from allsource.storage.model.chunks import ZSTD, pack_events
 from allsource.storage.model.errors import (
     ConditionFailed,
     DiskFull,
@@ -79,6 +79,10 @@ def event() -> NewEvent:
 
 def large() -> list[NewEvent]:
     return [NewEvent.json("Tested", "x" * 1000) for _ in range(300)]
+
+
+def many(count: int = 5000) -> list[NewEvent]:
+    return [event() for _ in range(count)]
 
 
 async def outcomes(*calls):
@@ -158,7 +162,7 @@ async def test_delays_and_given_times_survive_later_appends_of_the_write(disk):
         assert (later.timestamp_us > timed.timestamp_us, len(disk.writes)) == (True, 1)
 
 
-@pytest.mark.parametrize("make", [event, large])
+@pytest.mark.parametrize("make", [event, large, many])
 async def test_closing_stores_the_appends_that_have_begun(disk, make):
     async with LogRepository(lambda: disk) as events:
         appending = asyncio.create_task(events.append("a", make()))
@@ -276,7 +280,45 @@ async def test_reads_run_and_later_appends_wait_while_a_large_append_is_compress
         assert {chunk.codec for chunk in first.chunks} == {ZSTD}
 
 
-async def test_an_invalid_large_append_is_rejected_and_holds_nothing_up(disk):
+async def test_reads_run_between_the_steps_of_a_large_append_and_see_all_of_it_or_nothing():
+    async with open_repository("memory://") as events:
+        await events.append("a", event())
+        sent, seen = many(), []
+        ids = [each.id for each in sent]
+        appending = asyncio.gather(events.append("a", sent, 1), events.append("a", event(), 5001))
+        while not appending.done():
+            await asyncio.sleep(0)
+            sent.clear()
+            seen.append(len(await events.read_stream("a", limit=None)))
+        await appending
+        assert seen.count(1) >= 5
+        assert set(seen) <= {1, 5001, 5002}
+        assert [each.id for each in await events.read_stream("a", limit=None)][1:-1] == ids
+
+
+@pytest.mark.parametrize("steps", range(1, 9))
+async def test_a_large_append_that_is_cancelled_at_any_step_is_atomic(steps):
+    async with open_repository("memory://") as events:
+        sent = many(3000)
+        first, later = (asyncio.create_task(events.append("a", some)) for some in (sent, event()))
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        first.cancel()
+        was_stored = {1: False, 3001: True}[(await later).first_position]
+        assert (await events.append("a", sent)).duplicate == was_stored
+        assert len(await events.read_stream("a", limit=None)) == 3001
+
+
+async def test_the_steps_do_not_change_the_stored_chunks(disk):
     async with LogRepository(lambda: disk) as events:
-        refused, stored = await outcomes(events.append("a", large() * 2), events.append("a", event(), 0))
+        parts = {"a{t}": many(2500), "b{t}": many(3), "c{t}": many(1025)}
+        await events.append_many([StreamAppend(stream, sent) for stream, sent in parts.items()])
+        (entry,) = disk.last_entries()
+        assert entry.content(0) == [list(pack_events(sent)) for sent in parts.values()]
+
+
+@pytest.mark.parametrize("make", [large, many])
+async def test_an_invalid_large_append_is_rejected_and_holds_nothing_up(disk, make):
+    async with LogRepository(lambda: disk) as events:
+        refused, stored = await outcomes(events.append("a", make() * 2), events.append("a", event(), 0))
         assert (type(refused), stored.first_position) == (InvalidRequest, 1)
