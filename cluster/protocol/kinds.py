@@ -17,7 +17,7 @@ BEAT: Final = "beat"
 
 UNPROVED_BYTES_MAX = 4_096
 """The largest frame that an acceptor reads before the other side has authenticated."""
-HANDSHAKE_BYTES_MAX = 65_536
+HANDSHAKE_BYTES_MAX = 131_072
 """The largest handshake frame after that, and the largest that a dialler reads during the handshake."""
 
 

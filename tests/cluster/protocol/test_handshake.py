@@ -412,6 +412,8 @@ def test_the_largest_cluster_fits_into_a_handshake() -> None:
     memory = _with(START_2, ends=ends)
     memory.known = {name: Start("r" * 32, 2**62, bytes(16)) for name in names}
     terms = {"nodes": ", ".join(names), "zones": ", ".join(f"{name}={'z' * 64}" for name in names)}
+    terms["without"] = ", ".join(list(names)[: NODES_MAX // 2])
+    terms["processes"] = ", ".join(names)
     members = tuple(f"{host}:{port}" for host, port in names.values())
 
     class Origins(NoOriginCheck):
