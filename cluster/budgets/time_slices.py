@@ -27,6 +27,16 @@ light user has to wait for the end of each."""
 MEMORY_US = 100_000
 """After this much idle time, no user counts as always having work."""
 
+YIELDING_US = 500
+"""The smallest budget of work that yields."""
+YIELD_RATIO = 4
+"""Above that, other work gets this many times as much. Some of the other time is caused by the slice
+itself, such as sending its pages, so with equal shares the slices would grow to the full budget."""
+YIELD_ITERATIONS = 4
+"""The most loop iterations that yielding work skips after a time slice."""
+YIELD_MEMORY_US = 3_000_000
+"""Work yields for this long after other work has asked for it, so that infrequent work benefits too."""
+
 _Worker = TypeVar("_Worker")
 
 
@@ -106,6 +116,9 @@ class Scheduler:
     def charge(self, cost_us: int) -> None:
         """Do nothing: this scheduler has no budget."""
 
+    def yield_to_others(self) -> None:
+        """Do nothing: only `YieldingTimeSlices` yields."""
+
 
 class TimeSlices(Scheduler):
     """Runs workers within the budget of each loop iteration. `call_soon` is the loop's. `now_us` must not
@@ -160,12 +173,17 @@ class TimeSlices(Scheduler):
 
     def _open(self) -> None:
         self.is_open = True
-        budget_us = min(self._budget_us, SHARED_US) if self.has_many_users() else self._budget_us
-        now = self.time_us = self.now_us()
+        now = self.now_us()
+        budget_us = min(self._budget_us, SHARED_US) if self.has_many_users() else self._budget_at(now)
+        self.time_us = now
         if now - self._end_us > MEMORY_US and not self._waiting:
             self._waiting = FairQueue()
         self._end_us = now + budget_us
         self._call_soon(self._next)
+
+    def _budget_at(self, now_us: int) -> int:
+        """The budget of a time slice that starts now, unless users compete."""
+        return self._budget_us
 
     def _next(self) -> None:
         """Start the next time slice. If users compete, let newly arrived work go first: the core must
@@ -194,3 +212,50 @@ class TimeSlices(Scheduler):
             return worker.step()
         finally:
             self._is_working = False
+
+
+class YieldingTimeSlices(TimeSlices):
+    """Time slices that shrink while the loop has other work that needs many iterations.
+
+    An append takes several iterations on the leader and on a follower, so a backlog of reads would delay it
+    by as many full time slices. While this scheduler yields, a slice is proportional to the time that the
+    loop has spent on other things since the previous one. Beside a light load the slices are thus short,
+    and beside a heavy load they grow to the full budget, so the backlog does not starve. A step cannot be
+    divided, so a few iterations without a slice follow each slice. The loop never sleeps while work waits.
+
+    While users compete, the slices are shorter still, and nothing changes.
+    """
+
+    def __init__(
+        self,
+        call_soon: Callable[[Callable[[], None]], object],
+        now_us: Callable[[], int],
+        budget_us: int,
+        has_many_users: Callable[[], bool] = lambda: False,
+    ) -> None:
+        super().__init__(call_soon, now_us, budget_us, has_many_users)
+        self._yields_until_us = 0
+        self._skipped = 0
+
+    def yield_to_others(self) -> None:
+        """Yield for the next `YIELD_MEMORY_US`."""
+        self._yields_until_us = self.now_us() + YIELD_MEMORY_US
+
+    def _budget_at(self, now_us: int) -> int:
+        if now_us >= self._yields_until_us:
+            return self._budget_us
+        return min(self._budget_us, max(YIELDING_US, (now_us - self.time_us) // YIELD_RATIO))
+
+    def _next(self) -> None:
+        if self._waiting and self._skipped < YIELD_ITERATIONS and self._is_too_soon():
+            self._skipped += 1
+            self._call_soon(self._next)
+        else:
+            self._skipped = 0
+            super()._next()
+
+    def _is_too_soon(self) -> bool:
+        """Whether the work that this scheduler yields to has had too little time since the last slice."""
+        if self.time_us >= self._yields_until_us or self.has_many_users():
+            return False
+        return self.now_us() - self.time_us < YIELDING_US

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.budgets.time_slices import TimeSlices
+from allsource.cluster.budgets.time_slices import TimeSlices, YieldingTimeSlices
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
@@ -389,7 +389,9 @@ def _build_requests(
         instruments,
         retry=wait_queue.retry,
         now_us=clocks.steady,
-        scheduler=context.time_slices(READS_US),
+        scheduler=YieldingTimeSlices(
+            context.loop.call_soon, clocks.steady, READS_US, context.has_many_users
+        ),
         on_fault=faults.met,
         waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
     )

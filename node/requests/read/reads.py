@@ -15,8 +15,8 @@ Any replica lists the fork of the founding, so that a new subscription needs no 
 
 A local read can also wait for new events (`long_polls`).
 
-Reads get a few milliseconds of each loop iteration. Callers are served round-robin, and a caller that does
-not consume its responses is skipped (RULES.md rule 37).
+Reads get a few milliseconds of each loop iteration, and less while appends are being committed. Callers are
+served round-robin, and a caller that does not consume its responses is skipped (RULES.md rule 37).
 """
 
 from __future__ import annotations
@@ -171,6 +171,7 @@ class Reads:
 
     def committed(self, partition: int, commit: int) -> None:
         """Handle a new commit index: serve the local reads that waited for it."""
+        self._scheduler.yield_to_others()
         self.long_polls.committed(partition, commit)
         waiting = self._waiting.get(partition)
         if waiting is None:

@@ -6,7 +6,15 @@ from collections.abc import Callable
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import MEMORY_US, SHARED_US, TimeSlices
+from allsource.cluster.budgets.time_slices import (
+    MEMORY_US,
+    SHARED_US,
+    YIELD_ITERATIONS,
+    YIELD_MEMORY_US,
+    YIELDING_US,
+    TimeSlices,
+    YieldingTimeSlices,
+)
 
 BUDGET_US = 100
 
@@ -176,3 +184,32 @@ def test_work_after_a_pause_or_for_several_users_is_not_deferred(user: str, paus
     loop.now += pause_us
     loop.scheduler.add(Work(loop, "later", 1, BUDGET_US), user)
     assert loop.done == ["later"]
+
+
+def yielding_backlog() -> Loop:
+    """A loop with endless work that yields. Its full budget is ten steps."""
+    loop = Loop()
+    loop.scheduler = YieldingTimeSlices(loop.soon.append, lambda: loop.now, 10 * YIELDING_US)
+    loop.scheduler.add(Work(loop, "page", 1_000_000, YIELDING_US))
+    loop.scheduler.yield_to_others()
+    return loop
+
+
+def test_yielding_work_leaves_iterations_free_between_short_slices() -> None:
+    loop = yielding_backlog()
+    cycle = [0] * YIELD_ITERATIONS + [1]
+    assert [len(loop.goes_round()) for _ in range(2 * len(cycle))] == 2 * cycle
+
+
+@pytest.mark.parametrize(("others", "steps"), [(1, 1), (16, 4), (50, 10)])
+def test_yielding_work_gets_a_share_of_the_time_up_to_its_budget(others: int, steps: int) -> None:
+    loop = yielding_backlog()
+    for _ in range(3):
+        loop.now += others * YIELDING_US
+        assert len(loop.goes_round()) == steps
+
+
+def test_work_stops_yielding_when_nothing_asks_for_it() -> None:
+    loop = yielding_backlog()
+    loop.now += YIELD_MEMORY_US
+    assert [len(loop.goes_round()) for _ in range(3)] == [10, 10, 10]

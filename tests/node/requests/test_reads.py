@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import TimeSlices
+from allsource.cluster.budgets.time_slices import YieldingTimeSlices
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -268,7 +268,7 @@ class SlowLog:
     def __init__(self) -> None:
         self.now = 0
         self.soon: list[Callable[[], None]] = []
-        self.log = Log(scheduler=TimeSlices(self.soon.append, lambda: self.now, 10_000))
+        self.log = Log(scheduler=YieldingTimeSlices(self.soon.append, lambda: self.now, 10_000))
         self.log.append(("a", 1))
         self.log.core.commit = 1
         self.served = 0
@@ -303,6 +303,17 @@ def test_reads_take_a_bounded_share_of_each_iteration() -> None:
     for turn in range(1, 5):
         slow.goes_round()
         assert slow.served == 2 + 2 * turn
+
+
+def test_a_backlog_of_reads_yields_to_appends() -> None:
+    """An append needs several iterations, and would otherwise wait for a full time slice in each."""
+    slow, caller = SlowLog(), Caller()
+    slow.ask(caller, 100)
+    before = slow.served
+    slow.log.reads.committed(0, 1)
+    for _ in range(10):
+        slow.goes_round()
+    assert 0 < slow.served - before <= 2
 
 
 def test_reads_released_by_one_barrier_are_also_spread_over_iterations() -> None:
