@@ -196,7 +196,7 @@ METRICS: Mapping[str, Gauge | Counter | Latency] = {
     "timers_fired": Counter("Timers that this node fired as a leader."),
     "peer_state": Gauge("1 for the current state of each peer, as this node sees it.", ("peer", "state")),
     "clock_offset_seconds": Gauge(
-        "How far this node's clock is ahead of the median of the nodes' clocks; negative if it is behind."
+        "How far this node's clock is ahead of the median of the machines' clocks; negative if behind."
     ),
     "clock_step_seconds": Gauge(
         "For an hour after this node's clock has stepped by more than 5 s: how far; negative if backward."

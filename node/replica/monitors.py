@@ -130,7 +130,7 @@ class ClockMetrics(NamedTuple):
     """The state of the clocks, in seconds."""
 
     offset_s: float = 0.0
-    """How far this node's clock is ahead of the median of the nodes' clocks."""
+    """How far this node's clock is ahead of the median of the machines' clocks."""
     step_s: float = 0.0
     """How far this node's clock has recently stepped forward."""
     timestamps_ahead_s: float = 0.0
@@ -218,7 +218,7 @@ class ClockWatch:
 def _differs(node_id: str, ahead_s: float) -> str:
     return (
         f"the clock of node {node_id} is {_span(ahead_s)} {'ahead of' if ahead_s > 0 else 'behind'} the "
-        "median of the nodes' clocks; correct it. Event timestamps use the median"
+        "median of the machines' clocks; correct it. Event timestamps use the median"
     )
 
 

@@ -169,9 +169,9 @@ class Event(NamedTuple):
     1 across all streams with the same `{tag}`, and is 0 without a tag. None of them has gaps.
 
     `timestamp_us` is when the leader accepted the event, in microseconds since 1970 (UTC). If the leader's
-    clock is off, it uses the median of the nodes' clocks. It is later than the events of other partitions
-    that its writer had seen. Timestamps never decrease in a partition, and all events of an append share
-    one. Within a partition, use `position` for ordering.
+    clock is off, it uses the median of the machines' clocks. It is later than the events of other
+    partitions that its writer had seen. Timestamps never decrease in a partition, and all events of an
+    append share one. Within a partition, use `position` for ordering.
 
     `id` is the UUID's 16 bytes. `metadata` is empty if the event has none. `labels` is not a field of the
     tuple, so unpacking and comparisons ignore it.
