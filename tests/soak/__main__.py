@@ -1,8 +1,8 @@
 """`scripts/soak`: minutes of mixed abuse of a cluster, with a well-behaved writer beside it.
 
 Three real nodes run on this machine. The writer runs alone first, then alongside `abuse` (a separate
-process), and then the cluster is left idle. The run passes if the writer's p99 latency stays within 3 times
-its baseline, no acknowledged event is missing, no election happens, memory and file descriptors return to
+process), and then the cluster is left idle. The run passes if the writer's p99 latency stays below 250 ms,
+no acknowledged event is missing, no election happens, memory and file descriptors return to
 their earlier levels, and the logs grow by less than 1 MB. The slowest response to a probe is also reported.
 """
 

@@ -9,8 +9,10 @@ from allsource.cli.numbers import percentile, ranges
 
 MIB = 1 << 20
 
-P99_TIMES_MAX = 3.0
-"""The factor by which the abuse may increase the writer's p99 latency."""
+P99_MAX_S = 0.25
+"""The writer's p99 latency beside the abuse. It is a time and no multiple of the latency alone, because it
+consists of time slices and undivided steps, which do not shrink with a quiet append
+(docs/performance.md)."""
 LOG_BYTES_MAX = 1_000_000
 RSS_GROWTH_MAX = 192 * MIB
 """Allowed memory growth of a node in addition to `APPEND_BYTES`: RocksDB's block cache, which reads fill
@@ -53,13 +55,13 @@ def judge_nodes(
 
 
 def judge_writer(alone: Sequence[float], beside: Sequence[float], errors: Mapping[str, int]) -> list[str]:
-    """The writer got responses, nearly as fast as without the abuse. Latencies are in seconds."""
+    """The writer got responses, and got them in time beside the abuse. Latencies are in seconds."""
     complaints = [f"the writer got {code}, {n} times" for code, n in errors.items()]
     if not alone or not beside:
         return [*complaints, "the writer wrote nothing"]
-    times = percentile(beside, 99) / percentile(alone, 99)
-    if times > P99_TIMES_MAX:
-        complaints.append(f"the writer's p99 is {times:.1f} times that of alone")
+    if (p99 := percentile(beside, 99)) > P99_MAX_S:
+        times = p99 / percentile(alone, 99)
+        complaints.append(f"the writer's p99 is {1000 * p99:.0f} ms, {times:.1f} times that of alone")
     return complaints
 
 

@@ -38,8 +38,8 @@ def test_memory_for_the_writers_appends_is_allowed() -> None:
 
 
 def test_a_slow_or_rejected_writer_fails() -> None:
-    assert judge_writer([0.001] * 100, [0.001] * 97 + [0.1] * 3, {}) == [
-        "the writer's p99 is 100.0 times that of alone"
+    assert judge_writer([0.001] * 100, [0.001] * 97 + [0.3] * 3, {}) == [
+        "the writer's p99 is 300 ms, 300.0 times that of alone"
     ]
     assert judge_writer([0.001], [0.001], {"no_owner": 2}) == ["the writer got no_owner, 2 times"]
     assert judge_writer([0.001], [], {}) == ["the writer wrote nothing"]
