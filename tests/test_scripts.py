@@ -30,7 +30,9 @@ MAKE = ["-m venv --clear ROOT/.venv", *INSTALL]
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Checkout:
-    return Checkout(tmp_path / "checkout with a space")
+    checkout = Checkout(tmp_path / "checkout with a space")
+    (checkout.root / "scripts/client-tools").write_text("#!/bin/sh\n")
+    return checkout
 
 
 def test_the_first_call_sets_up_and_the_second_starts_at_once(checkout: Checkout) -> None:
@@ -233,6 +235,50 @@ def test_ci_installs_its_python_and_tests_only_if_it_has_its_tools(
     assert (done.returncode, done.stdout.splitlines()) == (tools, calls), done.stderr
 
 
+def test_only_ci_fails_without_node_and_go(checkout: Checkout) -> None:
+    shutil.copytree(ROOT / ".ci", checkout.root / ".ci")
+    (checkout.root / "scripts/client-tools").write_text("#!/bin/sh\necho no Go >&2\nexit 1\n")
+    python = checkout.python()
+    quick, full = checkout.run("test", python), checkout.run("test", python, "--full")
+    assert (quick.returncode, "no Go" in quick.stderr) == (0, False)
+    assert (full.returncode, "no Go" in full.stderr) == (0, True)
+    ci = checkout.run("../.ci/run", python)
+    assert (ci.returncode, ci.stdout) == (1, "")
+
+
+@pytest.mark.parametrize(
+    ("node", "go", "installed"),
+    [
+        ("v22.1.0", "go version go1.26.0 linux/amd64", []),
+        ("v18.19.0", "go version go1.27.1 linux/amd64", ["nodejs=20"]),
+        ("", "go version go1.19.8 linux/amd64", ["nodejs=20", "go-nocgo=1.26"]),
+    ],
+)
+def test_node_and_go_are_installed_once_if_they_are_missing_or_old(
+    checkout: Checkout,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    node: str,
+    go: str,
+    installed: list[str],
+) -> None:
+    shutil.copy(ROOT / "scripts/client-tools", checkout.root / "scripts")
+    programs = {
+        "node": f"echo {node}",
+        "npm": "",
+        "go": f"echo {go}",
+        "recent": "echo v20.0.0 go1.26.0",
+        "micromamba": f'echo "$9"; mkdir -p "$5/bin"; cp "{tmp_path}/recent" "$5/bin/${{5##*/}}"',
+    }
+    for name, command in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{command}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    for expected in (installed, []):
+        done = checkout.run("client-tools", "")
+        assert (done.returncode, done.stdout.split()) == (0, expected), done.stderr
+
+
 def test_the_commit_hooks_run_the_same_checks() -> None:
     (hooks,) = [
         repo["hooks"] for repo in yaml.safe_load((ROOT / ".pre-commit-config.yaml").read_text())["repos"]
@@ -245,7 +291,7 @@ def test_the_commit_hooks_run_the_same_checks() -> None:
     "name",
     [
         *("scripts/launch", "scripts/test", "scripts/lock", "scripts/tool", "scripts/bill-of-materials"),
-        *("scripts/compile", "scripts/wheel", "scripts/lifecycle", ".ci/run"),
+        *("scripts/compile", "scripts/wheel", "scripts/lifecycle", "scripts/client-tools", ".ci/run"),
     ],
 )
 def test_scripts_can_be_run(name: str) -> None:

@@ -1,0 +1,62 @@
+"""The TypeScript client for tests: its npm scripts, and its package as a user installs it."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.toolchains import node, npm, run
+
+CLIENT = Path(__file__).resolve().parents[2] / "clients" / "typescript"
+
+_QUIET = ("--no-audit", "--no-fund", "--no-update-notifier")
+
+
+@contextmanager
+def _sources() -> Iterator[None]:
+    """Install the development tools, and lock the client's directory: builds write to it."""
+    version = run(node(), "--version")
+    directory = os.open(CLIENT, os.O_RDONLY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        stamp = CLIENT / "node_modules" / ".stamp"
+        wanted = version + hashlib.sha256((CLIENT / "package-lock.json").read_bytes()).hexdigest()
+        if not stamp.exists() or stamp.read_text() != wanted:
+            run(npm(), "ci", "--include=dev", "--ignore-scripts", *_QUIET, cwd=CLIENT)
+            stamp.write_text(wanted)
+        yield
+    finally:
+        os.close(directory)
+
+
+def run_npm(*arguments: str, **variables: str) -> str:
+    """The output of npm in the client's directory, such as `run_npm("run", "lint")`. It must succeed."""
+    with _sources():
+        return run(npm(), *arguments, cwd=CLIENT, **variables)
+
+
+def install_package(project: Path) -> Path:
+    """Install the package that `npm pack` builds in the new directory `project`, unless it is there."""
+    with _sources():
+        if not (project / "node_modules" / "allsource").exists():
+            project.mkdir(exist_ok=True)
+            run(npm(), "pack", "--pack-destination", project, cwd=CLIENT)
+            (tarball,) = project.glob("*.tgz")
+            (project / "package.json").write_text('{"private": true, "type": "module"}\n')
+            run(npm(), "install", "--offline", *_QUIET, tarball, cwd=project)
+    return project
+
+
+def new_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A new directory whose programs can import `allsource`. All xdist workers share one build."""
+    base = tmp_path_factory.getbasetemp()
+    shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
+    installed = install_package(shared / "typescript-package")
+    return shutil.copytree(installed, tmp_path_factory.mktemp("typescript"), dirs_exist_ok=True)
