@@ -1,0 +1,1737 @@
+// Generated from the OpenAPI document by `npm run generate`. Do not edit.
+
+export interface paths {
+    "/v1/streams/{stream}/events": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Read a page of a stream
+         * @description To follow a growing stream, read again from the last version that you saw plus one.
+         */
+        get: operations["readStream"];
+        put?: never;
+        /**
+         * Append events to one stream atomically
+         * @description A CloudEvent may also be sent in binary mode: its data as the body, of any type, and its attributes as headers (`ce-id`, `ce-source`, `ce-type`, `ce-specversion`, ...).
+         */
+        post: operations["appendToStream"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/append": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Append to several streams of one partition and move its marks, atomically
+         * @description Streams are in one partition if their ids share a `{tag}`. The `subject` of a CloudEvent names its stream. A CloudEvent may also be sent in binary mode: its data as the body, of any type, and its attributes as headers (`ce-id`, `ce-source`, `ce-type`, `ce-specversion`, ...).
+         */
+        post: operations["append"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/streams/{stream}/erase": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Remove the data and metadata of a stream's events
+         * @description The events keep their ids, types, versions and positions. If the cluster has a users file, this requires the role `delete` on the stream.
+         */
+        post: operations["eraseEvents"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/streams/{stream}/truncate": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Delete a stream's events below a version
+         * @description The stream's versions continue. If the cluster has a users file, this requires the role `delete` on the stream.
+         */
+        post: operations["truncateStream"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/streams/{stream}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Read a stream's metadata without its events */
+        get: operations["describeStream"];
+        put?: never;
+        post?: never;
+        /**
+         * Delete all events of a stream
+         * @description Without `forever`, an append reopens the stream after its old version. If the cluster has a users file, this requires the role `delete` on the stream.
+         */
+        delete: operations["deleteStream"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/partitions/{partition}/marks/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Read a mark */
+        get: operations["readMark"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/tags/{tag}/events": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Read a page of the events of all streams with a `{tag}`, by tag number */
+        get: operations["readTag"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/events": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Find the events that have all the labels, in timestamp order, among the streams that the caller may read
+         * @description A page may have fewer events than `limit`, or none, and still have a next page.
+         */
+        get: operations["findEvents"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/log": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Read a page of all partitions, merged so that every cause comes before its effects
+         * @description Backward, it returns the newest events by timestamp. A page may have fewer events than `limit`, or none, without being the last.
+         */
+        get: operations["readLog"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/streams/{stream}/timers": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the pending timers of a stream. The stream need not have events */
+        get: operations["listStreamTimers"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/subscribe": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Subscribe to events as they are committed
+         * @description Subscribes to one stream, one tag, one partition or a stream prefix. Without any of these, it subscribes to all events.
+         */
+        get: operations["subscribe"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/health/ready": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Readiness probe */
+        get: operations["isReady"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+}
+export type webhooks = Record<string, never>;
+export interface components {
+    schemas: {
+        /**
+         * Append
+         * @description An atomic append to several streams of one partition, which may also move its marks.
+         */
+        Append: {
+            streams?: components["schemas"]["StreamAppend"][];
+            /** @description The number of the newest event of the streams' common `{tag}`, 0 for none; else `wrong_expected_tag`. */
+            expected_tag?: number | null;
+            marks?: components["schemas"]["MarkMove"][];
+            /** @description The partition of the marks. Required if there are no streams. */
+            partition?: number | null;
+            fail_if?: components["schemas"]["Condition"];
+        };
+        /**
+         * AppendToStream
+         * @description An atomic append to the stream in the path. It needs an event, unless it sets or cancels timers.
+         */
+        AppendToStream: {
+            events?: components["schemas"]["NewEvent"][];
+            /**
+             * @description The version that the stream must have, else `wrong_expected_version`.
+             * @default any
+             */
+            expected_version?: ("any" | "no_stream" | "exists") | number;
+            /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */
+            labels?: string[];
+            fail_if?: components["schemas"]["Condition"];
+            timers?: components["schemas"]["NewTimer"][];
+            /** @description The names of the stream's timers to cancel. One that has fired is `timer_fired`. */
+            cancel_timers?: string[];
+        };
+        /**
+         * Appended
+         * @description The result of an append to several streams. A retry gets the same result. If the append has no
+         *         events, `streams` is empty and `last_position` is `first_position` - 1.
+         */
+        Appended: {
+            first_position: number;
+            last_position: number;
+            /** @description The partition's number. */
+            partition: number;
+            streams: components["schemas"]["AppendedPart"][];
+            /** @description An opaque consistency token. A read with it sees this append on any node. */
+            token: string;
+        };
+        /**
+         * AppendedPart
+         * @description What an append added to one stream.
+         */
+        AppendedPart: {
+            /** @description Counts from 1 in its stream, without gaps. */
+            first_version: number;
+            /** @description Counts from 1 in its stream, without gaps. */
+            last_version: number;
+            stream: string;
+        };
+        /**
+         * AppendedToStream
+         * @description The result of an append to one stream. A retry gets the same result. If the append only changed
+         *         timers, both versions are 0 and `last_position` is `first_position` - 1.
+         */
+        AppendedToStream: {
+            first_position: number;
+            first_version: number;
+            last_position: number;
+            last_version: number;
+            /** @description The partition's number. */
+            partition: number;
+            stream: string;
+            /** @description An opaque consistency token. A read with it sees this append on any node. */
+            token: string;
+        };
+        /**
+         * Condition
+         * @description The append fails with `condition_failed` if an event under its `{tag}` matches any item of `query`,
+         *         and has a tag number above `after`. An empty query matches every event.
+         */
+        Condition: {
+            query: components["schemas"]["Match"][];
+            /** @description The `last_number` of the read on which the decision was based. Without it, any match fails. */
+            after?: number | null;
+        };
+        /**
+         * Erase
+         * @description An erasure of events of the stream in the path.
+         */
+        Erase: {
+            /** @description Omit it to erase all events. */
+            versions?: number[];
+            /**
+             * @description The version that the stream must have, else `wrong_expected_version`.
+             * @default any
+             */
+            expected_version?: ("any" | "no_stream" | "exists") | number;
+        };
+        /**
+         * Error
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /** @description The error code, for programs. */
+            error: string;
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error400
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error400: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "invalid" | "malformed_request";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error401
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error401: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "unauthorized";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error403
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error403: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "access_denied" | "cross_site" | "host_refused" | "not_signed";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error404
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error404: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "not_found";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error406
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error406: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "not_acceptable";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error409
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error409: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "checkpoint_exists" | "condition_failed" | "event_id_conflict" | "history_changed" | "map_changed" | "mark_refused" | "timer_fired" | "timestamp_ahead" | "too_many_checkpoints" | "upgrade_required" | "wrong_expected_tag" | "wrong_expected_version";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error410
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error410: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "stream_deleted";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error412
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error412: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "precondition_failed" | "wrong_cluster";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error413
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error413: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "too_large";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error415
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error415: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "unsupported_body";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error500
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error500: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "checkpoint_failed" | "internal";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error501
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error501: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "not_supported";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error503
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error503: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "disk_full" | "no_majority" | "no_owner" | "overloaded" | "queue_full" | "shutting_down" | "unavailable";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * Error504
+         * @description An error. Some codes add fields, such as `expected` and `actual`.
+         */
+        Error504: {
+            /** @description True if the request certainly had no effect. */
+            definite: boolean;
+            /**
+             * @description The error code, for programs.
+             * @enum {string}
+             */
+            error: "outcome_unknown";
+            /** @description What happened, and what to do. */
+            message: string;
+        };
+        /**
+         * FoundEvents
+         * @description A page of the events that have all the labels.
+         */
+        FoundEvents: {
+            events: components["schemas"]["StoredEvent"][];
+            /** @description The `from` of the next page; null if there are no more events. */
+            next_from: string | null;
+            /**
+             * @description The caller may not read all streams, and the others were not searched.
+             * @constant
+             */
+            restricted?: true;
+        };
+        /**
+         * Health
+         * @description The response of a probe.
+         */
+        Health: {
+            /** @enum {string} */
+            status: "live" | "ready" | "stoppable";
+        };
+        /**
+         * ListedTimer
+         * @description A pending timer.
+         */
+        ListedTimer: {
+            /** Format: date-time */
+            due: string;
+            event: components["schemas"]["TimerEvent"];
+            labels: string[];
+            name: string;
+            stream: string;
+        };
+        /**
+         * LogPage
+         * @description A page of the whole store.
+         */
+        LogPage: {
+            /** @description How many deleted events a forward page passes over. */
+            deleted: number;
+            events: components["schemas"]["StoredEvent"][];
+            /** @description Whether the page reaches the end, or backward the beginning. */
+            is_last: boolean;
+            /** @description The `from` of the next page. Reading backward, it is null at the beginning. */
+            next_from: string | null;
+        };
+        /**
+         * MarkFacts
+         * @description A mark. `position` and `generation` are 0 if it was never moved.
+         */
+        MarkFacts: {
+            generation: number;
+            name: string;
+            /** @description The partition's number. */
+            partition: number;
+            position: number;
+            /** @description Null if the mark was never moved. */
+            token: string | null;
+        };
+        /**
+         * MarkMove
+         * @description A mark and its new position.
+         */
+        MarkMove: {
+            /**
+             * Format: name
+             * @description 1 to 128 bytes of UTF-8.
+             */
+            name: string;
+            /** @description Must be past the mark's current position, else `mark_refused`. */
+            position: number;
+            /**
+             * @description A fencing token. A higher one than before allows any position; a lower one is rejected.
+             * @default 0
+             */
+            generation?: number;
+        };
+        /**
+         * Match
+         * @description An item of a query. An empty one matches every event.
+         */
+        Match: {
+            /** @description An event must have all of these labels. */
+            labels?: string[];
+            /** @description An event must have one of these types, if there are any. */
+            types?: string[];
+        };
+        /**
+         * NewEvent
+         * @description An event to append.
+         */
+        NewEvent: {
+            /**
+             * Format: event-type
+             * @description 1 to 255 bytes of UTF-8.
+             */
+            type: string;
+            /** @description Any JSON value. It is kept byte for byte. */
+            data: unknown;
+            /**
+             * Format: uuid
+             * @description A UUID that makes the append idempotent, until its events have been deleted for `scavenge.deduplication_window`. Without it, a retry stores a second event.
+             */
+            id?: string | null;
+            /** @description Any JSON value; null means no metadata. */
+            metadata?: unknown;
+            /**
+             * @description `base64`: the value is a string of base64-encoded bytes.
+             * @default json
+             * @enum {unknown}
+             */
+            encoding?: "json" | "base64" | null;
+            /**
+             * @description `base64`: the value is a string of base64-encoded bytes.
+             * @default json
+             * @enum {unknown}
+             */
+            metadata_encoding?: "json" | "base64" | null;
+        } & (unknown & unknown);
+        /**
+         * NewTimer
+         * @description A timer, which appends its event to the stream when it is due. It has either `due` or `delay_ms`.
+         */
+        NewTimer: {
+            /**
+             * Format: name
+             * @description Replaces the stream's pending timer with this name, if any.
+             */
+            name: string;
+            event: components["schemas"]["NewTimerEvent"];
+            /**
+             * Format: date-time
+             * @description When the timer is due (RFC 3339).
+             */
+            due?: string;
+            /** @description In place of `due`: milliseconds from this append. */
+            delay_ms?: number;
+            /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */
+            labels?: string[];
+        };
+        /**
+         * NewTimerEvent
+         * @description The event that a timer appends.
+         */
+        NewTimerEvent: {
+            /**
+             * Format: event-type
+             * @description 1 to 255 bytes of UTF-8.
+             */
+            type: string;
+            /** @description Any JSON value. It is kept byte for byte. */
+            data: unknown;
+            /**
+             * Format: uuid
+             * @description A UUID that makes the append idempotent, until its events have been deleted for `scavenge.deduplication_window`. Without it, a retry stores a second event.
+             */
+            id?: string | null;
+            /** @description Any JSON value; null means no metadata. */
+            metadata?: unknown;
+            /**
+             * @description `base64`: the value is a string of base64-encoded bytes.
+             * @default json
+             * @enum {unknown}
+             */
+            encoding?: "json" | "base64" | null;
+            /**
+             * @description `base64`: the value is a string of base64-encoded bytes.
+             * @default json
+             * @enum {unknown}
+             */
+            metadata_encoding?: "json" | "base64" | null;
+        } & (unknown & unknown);
+        /**
+         * Removed
+         * @description The result of a truncation, deletion or erasure. `position` is that of its deletion record.
+         */
+        Removed: {
+            /** @description The partition's number. */
+            partition: number;
+            /** @description Counts from 1 in its partition, without gaps. */
+            position: number;
+            stream: string;
+            /** @description An opaque consistency token. A read with it sees this append on any node. */
+            token: string;
+        };
+        /**
+         * StoredEvent
+         * @description An event as it is stored.
+         */
+        StoredEvent: {
+            /** @description Exactly as written; a string if `encoding` is present. */
+            data: unknown;
+            /**
+             * @description `data` is base64-encoded bytes.
+             * @constant
+             */
+            encoding?: "base64";
+            /**
+             * @description Data and metadata were erased.
+             * @constant
+             */
+            erased?: true;
+            /** Format: uuid */
+            id: string;
+            /** @description Absent if the event has no labels. */
+            labels?: string[];
+            /** @description Null if the event has no metadata. */
+            metadata: unknown;
+            /**
+             * @description `metadata` is base64-encoded bytes.
+             * @constant
+             */
+            metadata_encoding?: "base64";
+            /** @description The partition's number. */
+            partition: number;
+            /** @description Counts from 1 in its partition, without gaps. */
+            position: number;
+            stream: string;
+            /** @description The `{tag}` in the stream's id. */
+            tag?: string;
+            /** @description Counts from 1 under the tag. */
+            tag_number?: number;
+            /** Format: date-time */
+            timestamp: string;
+            type: string;
+            /** @description Counts from 1 in its stream, without gaps. */
+            version: number;
+        };
+        /**
+         * StreamAppend
+         * @description What is appended to one of several streams. Without events, it only checks `expected_version`, or
+         *         sets and cancels timers.
+         */
+        StreamAppend: {
+            /**
+             * Format: name
+             * @description 1 to 128 bytes of UTF-8.
+             */
+            stream: string;
+            events?: components["schemas"]["NewEvent"][];
+            /**
+             * @description The version that the stream must have, else `wrong_expected_version`.
+             * @default any
+             */
+            expected_version?: ("any" | "no_stream" | "exists") | number;
+            /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */
+            labels?: string[];
+            timers?: components["schemas"]["NewTimer"][];
+            /** @description The names of the stream's timers to cancel. One that has fired is `timer_fired`. */
+            cancel_timers?: string[];
+        };
+        /**
+         * StreamFacts
+         * @description A stream without its events.
+         */
+        StreamFacts: {
+            /** Format: date-time */
+            created_at: string;
+            /** @description Counts from 1 in its stream, without gaps. */
+            current_version: number;
+            /** @description The events below this version are deleted. */
+            first_version: number;
+            /** @description The partition's number. */
+            partition: number;
+            stream: string;
+            /** Format: date-time */
+            updated_at: string;
+        };
+        /**
+         * StreamPage
+         * @description A page of a stream.
+         */
+        StreamPage: {
+            /** @description Counts from 1 in its stream, without gaps. */
+            current_version: number;
+            /** @description How many deleted events this page has passed over. */
+            deleted?: number;
+            events: components["schemas"]["StoredEvent"][];
+            /** @description The events below this version are deleted. */
+            first_version: number;
+            /** @description The `from` of the next page; null if there are no more events yet. */
+            next_from: number | null;
+            /** @description The partition's number. */
+            partition: number;
+            stream: string;
+        };
+        /**
+         * TagPage
+         * @description A page of the events of all streams with one tag.
+         */
+        TagPage: {
+            /** @description How many deleted events this page has passed over. */
+            deleted?: number;
+            events: components["schemas"]["StoredEvent"][];
+            /** @description The number of the tag's newest event, or 0. With `query`, the last one covered. */
+            last_number: number;
+            /** @description The `from` of the next page; null if there are no more events yet. */
+            next_from: number | null;
+            /** @description The partition's number. */
+            partition: number;
+            tag: string;
+        };
+        /**
+         * TimerEvent
+         * @description The event that a timer appends. The fields are as in a stored event.
+         */
+        TimerEvent: {
+            data: unknown;
+            encoding?: string;
+            /** Format: uuid */
+            id: string;
+            metadata: unknown;
+            metadata_encoding?: string;
+            type: string;
+        };
+        /**
+         * TimersOfStream
+         * @description The pending timers of a stream, the earliest first.
+         */
+        TimersOfStream: {
+            stream: string;
+            timers: components["schemas"]["ListedTimer"][];
+        };
+        /**
+         * Truncate
+         * @description A truncation of the stream in the path.
+         */
+        Truncate: {
+            /** @description The first version that stays. */
+            before: number;
+            /**
+             * @description The version that the stream must have, else `wrong_expected_version`.
+             * @default any
+             */
+            expected_version?: ("any" | "no_stream" | "exists") | number;
+        };
+    };
+    responses: never;
+    parameters: never;
+    requestBodies: never;
+    headers: never;
+    pathItems: never;
+}
+export type $defs = Record<string, never>;
+export interface operations {
+    readStream: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The first version of the page. By default the page starts at the first event (the newest, if reading backward). */
+                from?: number;
+                /** @description The maximum number of events, capped at `limits.read_events_max`. */
+                limit?: number;
+                /** @description The order of the page. */
+                direction?: "forward" | "backward";
+                /** @description Read the stream as it was at this time. */
+                as_of?: string;
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description With `local`: the consistency token of an append that the read must see. */
+                token?: string;
+                /** @description Only events of this type; may be given several times. */
+                type?: string[];
+                /** @description No events of this type; may be given several times. */
+                not_type?: string[];
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The page. */
+            200: {
+                headers: {
+                    /** @description With CloudEvents: the URL of the next page (`rel="next"`), if there is one. */
+                    Link?: string;
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "stream": "order-1",
+                     *       "partition": 15,
+                     *       "first_version": 1,
+                     *       "current_version": 1,
+                     *       "next_from": null,
+                     *       "events": [
+                     *         {
+                     *           "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+                     *           "stream": "order-1",
+                     *           "version": 1,
+                     *           "partition": 15,
+                     *           "position": 1,
+                     *           "type": "OrderPlaced",
+                     *           "timestamp": "2026-11-24T14:11:40.271023Z",
+                     *           "data": {
+                     *             "total": 42
+                     *           },
+                     *           "metadata": null
+                     *         }
+                     *       ]
+                     *     }
+                     */
+                    "application/json": components["schemas"]["StreamPage"];
+                };
+            };
+        };
+    };
+    appendToStream: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description Only for CloudEvents, whose body has no field for the expected version. */
+                expected_version?: ("any" | "no_stream" | "exists") | number;
+                /** @description Only for CloudEvents, whose body has no field for labels. May be given several times. */
+                label?: string[];
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "expected_version": "no_stream",
+                 *       "events": [
+                 *         {
+                 *           "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+                 *           "type": "OrderPlaced",
+                 *           "data": {
+                 *             "total": 42
+                 *           }
+                 *         }
+                 *       ]
+                 *     }
+                 */
+                "application/json": components["schemas"]["AppendToStream"];
+            };
+        };
+        responses: {
+            /** @description An earlier request with the same event ids was already committed; this is its result. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["AppendedToStream"];
+                };
+            };
+            /** @description Committed. */
+            201: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "stream": "order-1",
+                     *       "first_version": 1,
+                     *       "last_version": 1,
+                     *       "partition": 15,
+                     *       "first_position": 1,
+                     *       "last_position": 1,
+                     *       "token": "15:4"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["AppendedToStream"];
+                };
+            };
+        };
+    };
+    append: {
+        parameters: {
+            query?: {
+                /** @description Only for CloudEvents, whose body has no field for labels. May be given several times. */
+                label?: string[];
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "streams": [
+                 *         {
+                 *           "stream": "{ada}-account",
+                 *           "expected_version": "any",
+                 *           "events": [
+                 *             {
+                 *               "type": "Paid",
+                 *               "data": {
+                 *                 "amount": 42
+                 *               }
+                 *             }
+                 *           ]
+                 *         },
+                 *         {
+                 *           "stream": "{ada}-journal",
+                 *           "events": [
+                 *             {
+                 *               "id": "5b1f0a2b-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+                 *               "type": "Noted",
+                 *               "data": "paid 42"
+                 *             }
+                 *           ]
+                 *         }
+                 *       ],
+                 *       "expected_tag": 0,
+                 *       "marks": [
+                 *         {
+                 *           "name": "payments",
+                 *           "position": 17,
+                 *           "generation": 1
+                 *         }
+                 *       ]
+                 *     }
+                 */
+                "application/json": components["schemas"]["Append"];
+            };
+        };
+        responses: {
+            /** @description An earlier request with the same event ids was already committed; this is its result. For a request with only marks: they are already at these positions. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Appended"];
+                };
+            };
+            /** @description Committed. */
+            201: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "streams": [
+                     *         {
+                     *           "stream": "{ada}-account",
+                     *           "first_version": 1,
+                     *           "last_version": 1
+                     *         },
+                     *         {
+                     *           "stream": "{ada}-journal",
+                     *           "first_version": 1,
+                     *           "last_version": 1
+                     *         }
+                     *       ],
+                     *       "partition": 8,
+                     *       "first_position": 1,
+                     *       "last_position": 2,
+                     *       "token": "8:4"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["Appended"];
+                };
+            };
+        };
+    };
+    eraseEvents: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "versions": [
+                 *         1
+                 *       ]
+                 *     }
+                 */
+                "application/json": components["schemas"]["Erase"];
+            };
+        };
+        responses: {
+            /** @description The deletion is committed. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "stream": "order-1",
+                     *       "partition": 15,
+                     *       "position": 2,
+                     *       "token": "15:5"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["Removed"];
+                };
+            };
+        };
+    };
+    truncateStream: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "before": 2,
+                 *       "expected_version": 1
+                 *     }
+                 */
+                "application/json": components["schemas"]["Truncate"];
+            };
+        };
+        responses: {
+            /** @description The deletion is committed. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "stream": "order-1",
+                     *       "partition": 15,
+                     *       "position": 3,
+                     *       "token": "15:5"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["Removed"];
+                };
+            };
+        };
+    };
+    describeStream: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description With `local`: the consistency token of an append that the read must see. */
+                token?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The stream's metadata. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "stream": "order-1",
+                     *       "partition": 15,
+                     *       "first_version": 1,
+                     *       "current_version": 1,
+                     *       "created_at": "2026-11-24T14:11:40.271023Z",
+                     *       "updated_at": "2026-11-24T14:11:40.271023Z"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["StreamFacts"];
+                };
+            };
+        };
+    };
+    deleteStream: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description Whether the stream can never be reopened. */
+                forever?: boolean;
+                /** @description The version that the stream must have. */
+                expected_version?: ("any" | "no_stream" | "exists") | number;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The deletion is committed. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "stream": "order-1",
+                     *       "partition": 15,
+                     *       "position": 4,
+                     *       "token": "15:5"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["Removed"];
+                };
+            };
+        };
+    };
+    readMark: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description With `local`: the consistency token of an append that the read must see. */
+                token?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The partition's number.
+                 * @example 8
+                 */
+                partition: number;
+                /**
+                 * @description The mark's name, percent-encoded.
+                 * @example payments
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The mark's position and generation. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "partition": 8,
+                     *       "name": "payments",
+                     *       "position": 17,
+                     *       "generation": 1,
+                     *       "token": "8:4"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["MarkFacts"];
+                };
+            };
+        };
+    };
+    readTag: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The first number of the page. By default the page starts at the first event (the newest, if reading backward). */
+                from?: number;
+                /** @description The maximum number of events, capped at `limits.read_events_max`. */
+                limit?: number;
+                /** @description The order of the page. */
+                direction?: "forward" | "backward";
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description With `local`: the consistency token of an append that the read must see. */
+                token?: string;
+                /**
+                 * @description Only events of this type; may be given several times.
+                 * @example [
+                 *       "Noted"
+                 *     ]
+                 */
+                type?: string[];
+                /** @description No events of this type; may be given several times. */
+                not_type?: string[];
+                /** @description Only events that match any item of this JSON array: they have all its `labels`, and one of its `types`. `last_number` is then the number up to which the page is complete. */
+                query?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The `{tag}` in the streams' ids, without braces.
+                 * @example ada
+                 */
+                tag: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The page. With `type` it may have fewer events than `limit`, or none, and still have a next page. */
+            200: {
+                headers: {
+                    /** @description With CloudEvents: the URL of the next page (`rel="next"`), if there is one. */
+                    Link?: string;
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "tag": "ada",
+                     *       "partition": 8,
+                     *       "last_number": 2,
+                     *       "next_from": null,
+                     *       "events": [
+                     *         {
+                     *           "id": "5b1f0a2b-3d7a-4f7e-9a51-0c7d1f0a2b3c",
+                     *           "stream": "{ada}-journal",
+                     *           "version": 1,
+                     *           "partition": 8,
+                     *           "position": 2,
+                     *           "tag": "ada",
+                     *           "tag_number": 2,
+                     *           "type": "Noted",
+                     *           "timestamp": "2026-11-24T14:11:40.271023Z",
+                     *           "data": "paid 42",
+                     *           "metadata": null
+                     *         }
+                     *       ]
+                     *     }
+                     */
+                    "application/json": components["schemas"]["TagPage"];
+                };
+            };
+        };
+    };
+    findEvents: {
+        parameters: {
+            query: {
+                /**
+                 * @description Only events with this label. It is required, and may be given several times.
+                 * @example [
+                 *       "customer:7"
+                 *     ]
+                 */
+                label: string[];
+                /** @description Only events of streams with this `{tag}`. */
+                tag?: string;
+                /** @description The `next_from` of the previous page, whose other parameters must be the same. */
+                from?: string;
+                /** @description The maximum number of events, capped at `limits.read_events_max`. */
+                limit?: number;
+                /** @description The order of the page. */
+                direction?: "forward" | "backward";
+                /** @description No events before this time. */
+                since?: string;
+                /** @description No events after this time. */
+                until?: string;
+                /** @description Only events of this type; may be given several times. */
+                type?: string[];
+                /** @description No events of this type; may be given several times. */
+                not_type?: string[];
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The page. */
+            200: {
+                headers: {
+                    /** @description With CloudEvents: the URL of the next page (`rel="next"`), if there is one. */
+                    Link?: string;
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["FoundEvents"];
+                };
+            };
+        };
+    };
+    readLog: {
+        parameters: {
+            query?: {
+                /** @description The `next_from` of the previous page, or the cursor of a subscription to all partitions. */
+                from?: string;
+                /** @description The maximum number of events, capped at `limits.read_events_max`. */
+                limit?: number;
+                /** @description The order of the page. */
+                direction?: "forward" | "backward";
+                /** @description Only events of streams whose ids have this prefix; may be given several times. */
+                prefix?: string[];
+                /** @description No events before this time. */
+                since?: string;
+                /** @description No events after this time. */
+                until?: string;
+                /** @description Only events of this type; may be given several times. */
+                type?: string[];
+                /** @description No events of this type; may be given several times. */
+                not_type?: string[];
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The page. */
+            200: {
+                headers: {
+                    /** @description With CloudEvents: the URL of the next page (`rel="next"`), if there is one. */
+                    Link?: string;
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["LogPage"];
+                };
+            };
+        };
+    };
+    listStreamTimers: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description `linearizable` sees every append acknowledged before the read; `local` reads from any replica and may be slightly stale. */
+                consistency?: "linearizable" | "local";
+                /** @description With `local`: the consistency token of an append that the read must see. */
+                token?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The stream's id, percent-encoded.
+                 * @example order-1
+                 */
+                stream: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The stream's pending timers. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TimersOfStream"];
+                };
+            };
+        };
+    };
+    subscribe: {
+        parameters: {
+            query?: {
+                /** @description Only events of this stream. */
+                stream?: string;
+                /** @description Only events of the streams with this `{tag}`. */
+                tag?: string;
+                /** @description Only events of this partition. */
+                partition?: number;
+                /** @description Only events of streams whose ids have this prefix; may be given several times. */
+                prefix?: string[];
+                /** @description Only events of this type; may be given several times. */
+                type?: string[];
+                /** @description No events of this type; may be given several times. */
+                not_type?: string[];
+                /** @description Where to start. */
+                from?: ("start" | "end") | string;
+                /** @description Start after this cursor. */
+                after?: string;
+                /** @description For a WebSocket: how many events may be sent before the client grants more. Unlimited by default. */
+                grant?: number;
+                /** @description At deleted events: `skip` sends a `deleted` message, and `raise` ends the subscription. */
+                on_deleted?: "skip" | "raise";
+                /** @description Also send each truncation, deletion and erasure as an event. Not with `stream` or `tag`. */
+                notices?: boolean;
+                /** @description Merge the partitions, so that every cause comes before its effects. */
+                ordered?: boolean;
+                /** @description Accepted and ignored. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `after`, and takes precedence over it. */
+                "Last-Event-ID"?: string;
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Server-Sent Events: `event` (its data is an event as in a page), `deleted` with a count, `caught-up`, `waiting` with the partitions that hold up an ordered subscription, and `end` with an error. Each `id` is a cursor. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "text/event-stream": string;
+                };
+            };
+        };
+    };
+    isReady: {
+        parameters: {
+            query?: {
+                /** @description Whether it is enough that the node can serve some partitions. */
+                partial?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The node is ready. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    /**
+                     * @example {
+                     *       "status": "ready"
+                     *     }
+                     */
+                    "application/json": components["schemas"]["Health"];
+                };
+            };
+        };
+    };
+}

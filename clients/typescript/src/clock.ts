@@ -1,0 +1,36 @@
+/** The hybrid logical clock of a client, which makes a node date each effect later than its causes. */
+
+/** How far a timestamp can be ahead of a leader's clock. All times here are in microseconds since 1970. */
+const AHEAD_MAX = 5_000_000;
+/** A partition that is dated in the future advances by a microsecond for each append. */
+const CREEP = 1_000_000;
+
+export class Clock {
+  /** The highest timestamp that the client has seen. */
+  seen = 0;
+  /** Timestamps up to this one were rejected, and are ignored while they are beyond the leader's limit. */
+  #ignored = 0;
+  /** That limit, minus the monotonic clock. */
+  #limitBase = 0;
+
+  advance(timestamp: number): void {
+    const counts = timestamp > this.#ignored || timestamp <= this.#limitBase + performance.now() * 1000;
+    if (counts && timestamp > this.seen) this.seen = timestamp;
+  }
+
+  /** Advances to an RFC 3339 time in UTC. */
+  observe(time: string): void {
+    const fraction = time.slice("2026-01-31T12:00:00.".length, -1).padEnd(6, "0");
+    this.advance(Date.parse(`${time.slice(0, 19)}Z`) * 1000 + Number(fraction));
+  }
+
+  /**
+   * Gives up a timestamp that a leader found too far ahead, and continues from the leader's time. If the
+   * store holds such timestamps, the next read would bring them back, so they are ignored for now.
+   */
+  giveUp(rejected: number, leaderTime: number): void {
+    this.#ignored = Math.max(this.#ignored, rejected + CREEP);
+    this.#limitBase = leaderTime + AHEAD_MAX - performance.now() * 1000;
+    if (this.seen > leaderTime + AHEAD_MAX && this.seen <= this.#ignored) this.seen = leaderTime;
+  }
+}

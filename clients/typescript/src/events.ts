@@ -1,0 +1,128 @@
+/** Events and filters as a program sees them, and their form on the wire. */
+
+import { invalid } from "./errors.js";
+import { newEventId } from "./ids.js";
+import type { Schemas } from "./routes.js";
+
+/** The shape of an application's events. Pass a union of such types to a read, and `type` narrows `data`. */
+export interface EventType {
+  type: string;
+  /** A JSON value, in which large integers are `bigint`s, or a `Uint8Array`. */
+  data: unknown;
+}
+
+/** An event to append. */
+export type NewEvent<E extends EventType = EventType> = E & {
+  /** A UUID. By default the client creates one before the first attempt. */
+  id?: string | undefined;
+  /** Like `data`. */
+  metadata?: unknown;
+};
+
+interface Envelope {
+  id: string;
+  stream: string;
+  version: number;
+  partition: number;
+  position: number;
+  /** The `{tag}` in the stream's id, if it has one. */
+  tag: string | undefined;
+  tagNumber: number | undefined;
+  /** RFC 3339 with microseconds, which a `Date` would lose. */
+  timestamp: string;
+  /** `null` if the event has none. */
+  metadata: unknown;
+  labels: string[];
+}
+
+/** A stored event. An erased one has no data. */
+export type RecordedEvent<E extends EventType = EventType> = Envelope &
+  ((E & { erased: false }) | { type: E["type"]; data: null; erased: true });
+
+/** A `Date`, or an RFC 3339 time such as the `timestamp` of an event. */
+export type Time = Date | string;
+
+export interface TypeFilter {
+  /** Only events of these types. An empty list is no filter. */
+  types?: readonly string[] | undefined;
+  /** No events of these types. */
+  notTypes?: readonly string[] | undefined;
+}
+
+export interface EventFilter extends TypeFilter {
+  /** Only events of streams whose ids have this prefix, or one of these. */
+  prefix?: string | readonly string[] | undefined;
+}
+
+/** An event matches a query if it matches any item: it has all of its `labels`, and one of its `types`. */
+export type Query = readonly { labels?: readonly string[]; types?: readonly string[] }[];
+
+export function encodeEvent(event: NewEvent): Schemas["NewEvent"] & { id: string } {
+  const { id = newEventId(), type, data, metadata, ...others } = event;
+  rejectUnknown("an event", others);
+  if (typeof id !== "string") throw invalid("an event's id must be a UUID; omit it to get a random one");
+  if (data === undefined) throw invalid(`the event ${type} has no data; pass null if it needs none`);
+  return {
+    id,
+    type,
+    ...(data instanceof Uint8Array ? { data: toBase64(data), encoding: "base64" } : { data }),
+    ...(metadata instanceof Uint8Array
+      ? { metadata: toBase64(metadata), metadata_encoding: "base64" }
+      : { metadata }),
+  };
+}
+
+export function decodeEvent<E extends EventType>(event: Schemas["StoredEvent"]): RecordedEvent<E> {
+  const recorded: Envelope & EventType & { erased: boolean } = {
+    id: event.id,
+    stream: event.stream,
+    version: event.version,
+    partition: event.partition,
+    position: event.position,
+    tag: event.tag,
+    tagNumber: event.tag_number,
+    type: event.type,
+    timestamp: event.timestamp,
+    data: decodeContent(event.data, event.encoding),
+    metadata: decodeContent(event.metadata, event.metadata_encoding),
+    labels: event.labels ?? [],
+    erased: event.erased ?? false,
+  };
+  return recorded as RecordedEvent<E>;
+}
+
+export function decodeContent(value: unknown, encoding: string | undefined): unknown {
+  if (encoding !== "base64") return value;
+  const binary = atob(value as string);
+  const bytes = new Uint8Array(binary.length);
+  for (let index = 0; index < binary.length; index++) bytes[index] = binary.charCodeAt(index);
+  return bytes;
+}
+
+function toBase64(bytes: Uint8Array): string {
+  const step = 8192; // the number of a function's arguments is limited
+  let binary = "";
+  for (let at = 0; at < bytes.length; at += step) {
+    binary += String.fromCharCode(...bytes.subarray(at, at + step));
+  }
+  return btoa(binary);
+}
+
+export function encodeTime(time: Time | undefined): string | undefined {
+  if (!(time instanceof Date)) return time;
+  if (Number.isNaN(time.getTime())) throw invalid("a time is an invalid Date");
+  return time.toISOString();
+}
+
+/** An empty list is an error, because a node would take it for all streams. */
+export function prefixes({ prefix }: EventFilter): readonly string[] | undefined {
+  if (typeof prefix === "string") return [prefix];
+  if (prefix?.length === 0) throw invalid("prefix is an empty list; omit it to select all streams");
+  return prefix;
+}
+
+/** A misspelled option, such as an expected version, must not be ignored. */
+export function rejectUnknown(what: string, others: object): void {
+  const [key] = Object.keys(others);
+  if (key !== undefined) throw invalid(`${what} has the unknown key ${JSON.stringify(key)}`);
+}

@@ -1,0 +1,49 @@
+export { Client, type Mark, type PendingTimer, type StreamInfo } from "./client.js";
+export {
+  AccessDeniedError,
+  AllsourceError,
+  type CallOptions,
+  ConditionFailedError,
+  type ErrorCode,
+  EventIdConflictError,
+  EventsDeletedError,
+  HandlerFailedError,
+  HistoryChangedError,
+  InvalidRequestError,
+  MarkRefusedError,
+  NotFoundError,
+  OutcomeUnknownError,
+  RejectedError,
+  StreamDeletedError,
+  TimerFiredError,
+  UnauthorizedError,
+  UnavailableError,
+  WrongExpectedTagError,
+  WrongExpectedVersionError,
+} from "./errors.js";
+export type { EventType, NewEvent, Query, RecordedEvent, Time } from "./events.js";
+export { newEventId } from "./ids.js";
+export type {
+  ConsistencyOptions,
+  FindOptions,
+  ReadAllOptions,
+  Reader,
+  ReadStreamOptions,
+  ReadTagOptions,
+  TagReader,
+} from "./reads.js";
+export type { SubscribedEvent, SubscribeOptions, Subscription } from "./subscription.js";
+export type { ClientOptions, Fetch, FetchInit, FetchResponse } from "./transport.js";
+export type {
+  AppendManyOptions,
+  AppendManyResult,
+  AppendOptions,
+  AppendResult,
+  Condition,
+  DeleteOptions,
+  ExpectedVersion,
+  RemoveOptions,
+  RemoveResult,
+  StreamAppend,
+  Timer,
+} from "./writes.js";

@@ -1,0 +1,222 @@
+/** Reads as async iterators, which fetch one page at a time. */
+
+import { type CallOptions, EventsDeletedError, invalid, NotFoundError } from "./errors.js";
+import {
+  decodeEvent,
+  type EventFilter,
+  type EventType,
+  encodeTime,
+  prefixes,
+  type Query,
+  type RecordedEvent,
+  type Time,
+  type TypeFilter,
+} from "./events.js";
+import { stringifyJson } from "./json.js";
+import type { QueryOf, Schemas } from "./routes.js";
+import { positive, type Transport } from "./transport.js";
+
+export interface PageOptions<Cursor> extends CallOptions {
+  /** Where to start: a version, a tag number, or the `cursor` of an earlier reader with the same filter. */
+  from?: Cursor | undefined;
+  direction?: "forward" | "backward" | undefined;
+  /** The most events to return. By default, all. */
+  limit?: number | undefined;
+  /** The most events in one request. The default is 1000. */
+  pageSize?: number | undefined;
+}
+
+export interface ConsistencyOptions extends CallOptions {
+  /** `"linearizable"`, the default, sees every acknowledged append. `"local"` can be stale. */
+  consistency?: "linearizable" | "local" | undefined;
+  /** With `"local"`, wait for the write that returned this consistency token. */
+  token?: string | undefined;
+}
+
+interface TimeRange {
+  since?: Time | undefined;
+  until?: Time | undefined;
+}
+
+export interface ReadStreamOptions extends PageOptions<number>, TypeFilter, ConsistencyOptions {
+  /** Only events up to this time. */
+  asOf?: Time | undefined;
+}
+
+export interface ReadTagOptions extends PageOptions<number>, TypeFilter, ConsistencyOptions {
+  /** Only events that match. It replaces `types` and `notTypes`. */
+  query?: Query | undefined;
+}
+
+export interface ReadAllOptions extends PageOptions<string>, EventFilter, TimeRange {}
+
+export interface FindOptions extends PageOptions<string>, TypeFilter, TimeRange {
+  /** Search only the streams with this tag. */
+  tag?: string | undefined;
+  consistency?: ConsistencyOptions["consistency"];
+}
+
+interface Page<Cursor> {
+  events: Schemas["StoredEvent"][];
+  next_from: Cursor | null;
+  is_last?: boolean;
+  deleted?: number;
+  restricted?: boolean;
+}
+
+type FetchPage<Cursor> = (from: Cursor | undefined, limit: number) => Promise<Page<Cursor>>;
+
+/** The events of a read. It sends no request until it is iterated. A second loop continues the first. */
+export class Reader<E extends EventType, Cursor> implements AsyncIterable<RecordedEvent<E>> {
+  /**
+   * The `from` that continues after the events so far. In `readAll` and `find` it moves at the end of each
+   * page and at `limit`, so a read that resumes in between repeats a part of one page.
+   */
+  cursor: Cursor | undefined;
+  /** Whether the read has reached the end. */
+  done = false;
+  /** How many deleted events the read has passed over. */
+  deleted = 0;
+  /** Whether `find` left out streams that the user may not read. */
+  restricted = false;
+  readonly #fetchPage: FetchPage<Cursor>;
+  readonly #cursorAfter: ((event: Schemas["StoredEvent"]) => Cursor) | undefined;
+  readonly #signal: AbortSignal | undefined;
+  readonly #pageSize: number;
+  #remaining: number;
+  #page: Page<Cursor> = { events: [], next_from: null };
+  #index = 0;
+
+  constructor(
+    { from, limit = Infinity, pageSize = 1000, signal }: PageOptions<Cursor>,
+    fetchPage: FetchPage<Cursor>,
+    cursorAfter?: (event: Schemas["StoredEvent"]) => Cursor,
+  ) {
+    this.cursor = from;
+    this.#fetchPage = fetchPage;
+    this.#cursorAfter = cursorAfter;
+    this.#signal = signal;
+    this.#pageSize = positive("pageSize", pageSize);
+    this.#remaining = limit === 0 ? 0 : positive("limit", limit);
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<RecordedEvent<E>, void, undefined> {
+    while (!this.done && this.#remaining > 0) {
+      this.#signal?.throwIfAborted();
+      if (this.#index === this.#page.events.length) {
+        this.#page = await this.#fetchPage(this.cursor, Math.min(this.#pageSize, this.#remaining));
+        this.#index = 0;
+        this.deleted += this.#page.deleted ?? 0;
+        this.restricted ||= this.#page.restricted ?? false;
+      }
+      const { events, next_from, is_last } = this.#page;
+      const event = events[this.#index];
+      if (event) {
+        this.#index++;
+        this.#remaining--;
+        this.cursor = this.#cursorAfter?.(event) ?? this.cursor;
+      }
+      if (this.#index === events.length) {
+        this.cursor = next_from ?? this.cursor;
+        this.done = is_last ?? next_from === null;
+      }
+      if (event) yield decodeEvent<E>(event);
+    }
+  }
+
+  /** Collects the remaining events. */
+  async toArray(): Promise<RecordedEvent<E>[]> {
+    const events = [];
+    for await (const event of this) events.push(event);
+    return events;
+  }
+}
+
+/** The events of a tag. */
+export interface TagReader<E extends EventType> extends Reader<E, number> {
+  /** The `after` of a condition that is based on these events. It throws until a forward read is `done`. */
+  lastNumber(): number;
+}
+
+export function readStream<E extends EventType>(
+  transport: Transport,
+  stream: string,
+  options: ReadStreamOptions,
+) {
+  const { consistency, token, asOf } = options;
+  const step = options.direction === "backward" ? -1 : 1;
+  const overtaken = () => {
+    const message = `events of stream ${JSON.stringify(stream)} were deleted during the read; read it again`;
+    return new EventsDeletedError("events_deleted", message, { stream });
+  };
+  let firstVersion: number | undefined;
+  const fetchPage: FetchPage<number> = async (from, limit) => {
+    const query: QueryOf<"GET /v1/streams/{stream}/events"> = {
+      ...selection(options),
+      from,
+      limit,
+      consistency,
+      token,
+      as_of: encodeTime(asOf),
+    };
+    const page = await transport
+      .request("GET /v1/streams/{stream}/events", { path: { stream }, query }, options)
+      .catch((error: unknown) => {
+        throw error instanceof NotFoundError && firstVersion !== undefined ? overtaken() : error;
+      });
+    const lowestWanted = step > 0 ? from : firstVersion;
+    if (firstVersion !== undefined && page.first_version > (lowestWanted ?? 0)) throw overtaken();
+    firstVersion ??= page.first_version;
+    return page;
+  };
+  return new Reader<E, number>(options, fetchPage, (event) => event.version + step);
+}
+
+export function readTag<E extends EventType>(transport: Transport, tag: string, options: ReadTagOptions) {
+  const { consistency, token } = options;
+  const step = options.direction === "backward" ? -1 : 1;
+  const query = options.query && stringifyJson(options.query);
+  let covered = 0;
+  const fetchPage: FetchPage<number> = async (from, limit) => {
+    const page = await transport.request(
+      "GET /v1/tags/{tag}/events",
+      { path: { tag }, query: { ...selection(options), from, limit, consistency, token, query } },
+      options,
+    );
+    covered = page.last_number;
+    return page;
+  };
+  const reader = new Reader<E, number>(options, fetchPage, (event) => (event.tag_number ?? 0) + step);
+  const lastNumber = () => {
+    if (!reader.done || step < 0) throw invalid("lastNumber() needs a forward read that has reached the end");
+    return covered;
+  };
+  return Object.assign(reader, { lastNumber });
+}
+
+export function readAll<E extends EventType>(transport: Transport, options: ReadAllOptions) {
+  const [prefix, since, until] = [prefixes(options), encodeTime(options.since), encodeTime(options.until)];
+  return new Reader<E, string>(options, (from, limit) =>
+    transport.request(
+      "GET /v1/log",
+      { query: { ...selection(options), from, limit, prefix, since, until } },
+      options,
+    ),
+  );
+}
+
+export function find<E extends EventType>(transport: Transport, label: string[], options: FindOptions) {
+  const { tag, consistency } = options;
+  const [since, until] = [encodeTime(options.since), encodeTime(options.until)];
+  return new Reader<E, string>(options, (from, limit) =>
+    transport.request(
+      "GET /v1/events",
+      { query: { ...selection(options), from, limit, label, tag, consistency, since, until } },
+      options,
+    ),
+  );
+}
+
+function selection({ direction, types, notTypes }: PageOptions<unknown> & TypeFilter) {
+  return { direction, type: types, not_type: notTypes } satisfies QueryOf<"GET /v1/log">;
+}

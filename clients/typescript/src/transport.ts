@@ -1,0 +1,311 @@
+/** Sends requests to the node in use, and retries them on the others until the deadline. */
+
+import { Clock } from "./clock.js";
+import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
+import { rejectUnknown } from "./events.js";
+import { type Failure, failureOfNetwork, failureOfResponse, settlesAppend } from "./failures.js";
+import { parseJson, stringifyJson } from "./json.js";
+import { type AnyParams, type Params, type Result, type Route, targetOf } from "./routes.js";
+import { backoffMs, Semaphore, within } from "./waiting.js";
+
+/** The part of `fetch` that the client uses. */
+export type Fetch = (url: string, init: FetchInit) => Promise<FetchResponse>;
+
+export interface FetchInit {
+  method: string;
+  headers: Record<string, string>;
+  body: string | null;
+  signal: AbortSignal;
+  redirect: "error";
+}
+
+export interface FetchResponse {
+  readonly status: number;
+  readonly headers: { get(name: string): string | null };
+  readonly body: ReadableStream<Uint8Array> | null;
+  text(): Promise<string>;
+}
+
+export interface ClientOptions {
+  /** The HTTP addresses of nodes. The client uses the first one until it fails. */
+  urls: string | readonly string[];
+  /** A user's access token, or a function that returns the current one for each attempt. */
+  token?: string | (() => string | Promise<string>) | undefined;
+  /** Use only nodes of the cluster with this founding id. */
+  foundingId?: string | undefined;
+  /** The time for a request with all its retries. The default is 15000. */
+  timeoutMs?: number | undefined;
+  /** The silence after which the client tries another node. It doubles in each round. The default is 3000. */
+  attemptTimeoutMs?: number | undefined;
+  /** The most reads and writes in flight. Further ones wait, within their timeout. The default is 64. */
+  maxConcurrency?: number | undefined;
+  /** Replaces the global `fetch`, for example with `nodeFetch` from `allsource/node`. */
+  fetch?: Fetch | undefined;
+  /** Is told of each failure from which the client tries to recover. */
+  onRetry?: ((error: Error, url: string) => void) | undefined;
+}
+
+/** What the transport must know about a request that changes the store. */
+export interface Write {
+  eventIds: readonly string[];
+  /** Whether it stores events now. Only then does a node recognize an earlier attempt by its ids. */
+  hasEvents: boolean;
+  /** Whether a second attempt is harmless if the first has committed. */
+  isRepeatable: boolean;
+}
+
+interface Request {
+  method: string;
+  target: string;
+  body: string | null;
+  write?: Write;
+  /** Whether an attempt got no definite answer. */
+  mayHaveArrived: boolean;
+}
+
+interface SendOptions extends CallOptions {
+  /** How long the node may hold a long poll. A request with this option does not wait for `maxConcurrency`. */
+  holdMs?: number;
+}
+
+interface Success<T> {
+  value: T;
+  status: number;
+  url: string;
+}
+
+const CLOCK_HEADER = "x-allsource-clock";
+const NODE_TIMEOUT_MAX_MS = 60_000;
+/** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
+const NODE_SHARE = 0.8;
+
+export class Transport {
+  readonly clock = new Clock();
+  readonly #urls: readonly string[];
+  readonly #options: ClientOptions;
+  readonly #timeoutMs: number;
+  readonly #attemptTimeoutMs: number;
+  readonly #permits: Semaphore;
+  #url: string;
+
+  constructor(options: ClientOptions) {
+    const {
+      urls,
+      token,
+      foundingId,
+      timeoutMs,
+      attemptTimeoutMs,
+      maxConcurrency,
+      fetch,
+      onRetry,
+      ...others
+    } = options;
+    rejectUnknown("the client's options", others);
+    this.#urls = [...new Set([urls ?? []].flat().map(baseUrl))];
+    if (!this.#urls[0]) throw invalid("urls must have the address of at least one node");
+    this.#url = this.#urls[0];
+    this.#options = { urls, token, foundingId, fetch, onRetry };
+    this.#timeoutMs = positive("timeoutMs", timeoutMs ?? 15_000);
+    this.#attemptTimeoutMs = positive("attemptTimeoutMs", attemptTimeoutMs ?? 3000);
+    this.#permits = new Semaphore(positive("maxConcurrency", maxConcurrency ?? 64));
+  }
+
+  get url(): string {
+    return this.#url;
+  }
+
+  /** Sends a request that can be repeated freely. */
+  async request<R extends Route>(route: R, params: Params<R>, options: SendOptions): Promise<Result<R>> {
+    return (await this.#send(prepare(route, params), options, readJson<Result<R>>)).value;
+  }
+
+  /** Opens an event stream, and returns it with the address of its node. */
+  open<R extends Route>(route: R, params: Params<R>, options: CallOptions) {
+    return this.#send(prepare(route, params), { ...options, holdMs: 0 }, async ({ headers, body }) => {
+      if (body && headers.get("content-type")?.startsWith("text/event-stream")) return body;
+      throw new Error("the response is not an event stream");
+    });
+  }
+
+  /** Sends a write. `convert` learns whether an earlier call had already committed it. */
+  write<R extends Route, T>(
+    route: R,
+    params: Params<R>,
+    write: Write,
+    options: CallOptions,
+    convert: (result: Result<R>, isDuplicate: boolean) => T,
+  ): Promise<T> {
+    const request = { ...prepare(route, params), write };
+    const send = async (options: CallOptions): Promise<T> => {
+      try {
+        const { value, status } = await this.#send(request, options, readJson<Result<R>>);
+        return convert(value, status === 200 && !request.mayHaveArrived);
+      } catch (error) {
+        const isSettled = write.hasEvents && error instanceof RejectedError && settlesAppend(error);
+        throw request.mayHaveArrived && !isSettled
+          ? new OutcomeUnknownError(error, write.eventIds, send)
+          : error;
+      }
+    };
+    return send(options);
+  }
+
+  /** Throws `UnavailableError` if the node says that it can serve no partition, and there are other nodes. */
+  async checkReady(url: string, signal: AbortSignal | undefined): Promise<void> {
+    if (this.#urls.length === 1) return;
+    const params: Params<"GET /health/ready"> = { query: { partial: true } };
+    const probe = prepare("GET /health/ready", params);
+    const outcome = await this.#attempt(url, probe, this.#attemptTimeoutMs, signal, readJson);
+    if ("error" in outcome && outcome.error.code === "not_ready") throw outcome.error;
+  }
+
+  /** Reports a failure of a node, and stops using that node. */
+  failOver(url: string, error: Error): void {
+    if (this.#url === url) this.#url = this.#inOrder()[1] ?? url;
+    this.#options.onRetry?.(error, url);
+  }
+
+  /** All addresses, beginning with the one in use. */
+  #inOrder(): string[] {
+    const at = this.#urls.indexOf(this.#url);
+    return [...this.#urls.slice(at), ...this.#urls.slice(0, at)];
+  }
+
+  async #send<T>(request: Request, options: SendOptions, read: Read<T>): Promise<Success<T>> {
+    const timeoutMs = positive("timeoutMs", options.timeoutMs ?? this.#timeoutMs);
+    const deadline = performance.now() + timeoutMs;
+    if (options.holdMs !== undefined) return this.#retry(request, options, deadline + options.holdMs, read);
+    if (!(await this.#permits.acquire(timeoutMs, options.signal))) {
+      options.signal?.throwIfAborted();
+      throw new UnavailableError("queue_full", "the call timed out behind other calls; see maxConcurrency");
+    }
+    try {
+      return await this.#retry(request, options, deadline, read);
+    } finally {
+      this.#permits.release();
+    }
+  }
+
+  async #retry<T>(request: Request, options: SendOptions, deadline: number, read: Read<T>) {
+    const { signal, holdMs = 0, timeoutMs = this.#timeoutMs } = options;
+    const firstLimitMs = Math.min(this.#attemptTimeoutMs, timeoutMs / Math.min(this.#urls.length, 2));
+    const notBefore = new Map<string, number>();
+    let url = this.#url;
+    for (let attempt = 0; ; attempt++) {
+      signal?.throwIfAborted();
+      const round = Math.floor(attempt / this.#urls.length);
+      const limitMs = Math.min(holdMs + firstLimitMs * 2 ** round, deadline - performance.now());
+      const outcome = await this.#attempt(url, request, limitMs, signal, read);
+      if ("value" in outcome) return outcome;
+
+      const { error, definite, remedy, waitMs } = this.#learnTime(request, outcome);
+      request.mayHaveArrived ||= !definite;
+      signal?.throwIfAborted();
+      if (remedy === "none") throw error;
+      if (remedy === "failover") this.failOver(url, error);
+      else this.#options.onRetry?.(error, url);
+      if (!definite && request.write?.isRepeatable === false) throw error;
+
+      const now = performance.now();
+      const readyAt = (node: string) => Math.max(now, notBefore.get(node) ?? 0);
+      notBefore.set(url, now + waitMs);
+      if (remedy === "failover") url = this.#inOrder().reduce((a, b) => (readyAt(b) < readyAt(a) ? b : a));
+      const retryAt = readyAt(url) + backoffMs(round);
+      if (retryAt >= deadline) throw error;
+      await within(retryAt - now, signal);
+    }
+  }
+
+  /** Gives up a timestamp that is too far ahead. Only the caller can accept that events lose their order. */
+  #learnTime({ write, mayHaveArrived }: Request, failure: Failure): Failure {
+    const { code, details } = failure.error;
+    if (code !== "timestamp_ahead" || failure.remedy === "wait") return failure;
+    this.clock.giveUp(Number(details.after_us), Number(details.now_us));
+    return write?.eventIds.length && !mayHaveArrived ? failure : { ...failure, remedy: "wait" };
+  }
+
+  async #attempt<T>(
+    url: string,
+    request: Request,
+    limitMs: number,
+    signal: AbortSignal | undefined,
+    read: Read<T>,
+  ): Promise<Success<T> | Failure> {
+    const end = performance.now() + limitMs;
+    const headers = await this.#headers(request, limitMs, signal);
+    const controller = new AbortController();
+    const exchange = async (): Promise<Success<T> | Failure> => {
+      const { method, target, body } = request;
+      const timeout = Math.ceil(Math.min(Math.max(limitMs * NODE_SHARE, 1), NODE_TIMEOUT_MAX_MS));
+      const init = { method, headers, body, signal: controller.signal, redirect: "error" } as const;
+      const full = target.startsWith("/v1/") ? `${target}timeout=${timeout}` : target.slice(0, -1);
+      const response = await (this.#options.fetch ?? fetch)(url + full, init);
+      const { status } = response;
+      if (status < 200 || status > 299) {
+        return failureOfResponse(url, status, response.headers.get("retry-after"), await response.text());
+      }
+      this.clock.advance(Number(response.headers.get(CLOCK_HEADER)));
+      return { value: await read(response), status, url };
+    };
+    try {
+      const outcome = await within(end - performance.now(), signal, exchange());
+      if (outcome) return outcome;
+      throw new Error(`timed out after ${Math.round(limitMs)} ms`);
+    } catch (error) {
+      controller.abort();
+      return failureOfNetwork(url, error);
+    }
+  }
+
+  async #headers(request: Request, limitMs: number, signal: AbortSignal | undefined) {
+    const { token, foundingId } = this.#options;
+    const headers: Record<string, string> = {};
+    if (request.body !== null) headers["content-type"] = "application/json";
+    if (request.write && this.clock.seen) headers[CLOCK_HEADER] = String(this.clock.seen);
+    if (foundingId !== undefined) headers["x-allsource-founding-id"] = headerValue("foundingId", foundingId);
+    if (token !== undefined) {
+      const get = async () => headerValue("the token", typeof token === "function" ? await token() : token);
+      const value = await (typeof token === "function" ? within(limitMs, signal, get()) : get());
+      signal?.throwIfAborted();
+      if (!value) throw new UnavailableError("unavailable", "the token function did not return in time");
+      headers.authorization = `Bearer ${value}`;
+    }
+    return headers;
+  }
+}
+
+type Read<T> = (response: FetchResponse) => Promise<T>;
+
+async function readJson<T>(response: FetchResponse): Promise<T> {
+  return parseJson(await response.text()) as T;
+}
+
+/** Serializes the request once, so that every attempt sends the same bytes. */
+function prepare(route: Route, typed: unknown): Request {
+  const [method, template] = route.split(" ") as [string, string];
+  const params = typed as AnyParams;
+  const body = params.body === undefined ? null : stringifyJson(params.body);
+  return { method, target: targetOf(template, params), body, mayHaveArrived: false };
+}
+
+function baseUrl(text: string): string {
+  const url = /^https?:\/\//i.test(text) && URL.canParse(text) ? new URL(text) : undefined;
+  if (!url || url.username || url.password || url.search || url.hash) {
+    throw invalid("each of urls must look like http://localhost:8101, with no credentials and no query");
+  }
+  return url.origin + url.pathname.replace(/\/+$/, "");
+}
+
+/** `fetch` would report a bad value like a network failure, and put it into its message. */
+function headerValue(name: string, value: string): string {
+  const trimmed = typeof value === "string" ? value.trim() : "";
+  if (!/^[!-~]+$/.test(trimmed))
+    throw invalid(`${name} must be printable ASCII without spaces, and not empty`);
+  return trimmed;
+}
+
+export function positive(name: string, value: number): number {
+  if (typeof value !== "number" || !(value > 0))
+    throw invalid(`${name} must be a number above 0, not ${value}`);
+  return value;
+}

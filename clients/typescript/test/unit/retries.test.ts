@@ -1,0 +1,258 @@
+import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
+import { test } from "node:test";
+import {
+  Client,
+  InvalidRequestError,
+  OutcomeUnknownError,
+  RejectedError,
+  UnavailableError,
+  WrongExpectedVersionError,
+} from "../../src/index.js";
+import {
+  APPENDED,
+  appended,
+  busy,
+  EVENT,
+  failure,
+  hang,
+  networkError,
+  ok,
+  type Reply,
+  refusal,
+  refused,
+  reset,
+  scripted,
+} from "../fake.js";
+
+const proxy = (status: number) => () => new Response("<html>", { status });
+const conflict = (expected: unknown, actual: number) =>
+  refusal(409, "wrong_expected_version", { expected, actual });
+
+test("an append fails over with the same bytes, and the client stays at the new node", async () => {
+  const failed: string[] = [];
+  const onRetry = (_: Error, url: string) => failed.push(url);
+  const { client, sent, nodes } = scripted([reset, refused, ok(APPENDED), appended], { onRetry });
+  assert.equal((await client.append("s", EVENT)).duplicate, false);
+  assert.equal(new Set(sent.map(({ body }) => body)).size, 1);
+  await client.append("s", EVENT);
+  assert.notEqual(sent[3]?.json.events[0].id, sent[0]?.json.events[0].id);
+  assert.deepEqual([nodes(), client.url, failed], ["abcc", "http://c", ["http://a", "http://b"]]);
+});
+
+const MAY_HAVE_ARRIVED: Record<string, Reply> = {
+  "a reset": reset,
+  "a browser's network error": networkError(),
+  "a proxy's 502": proxy(502),
+  "a proxy's 503": proxy(503),
+  "a proxy's 408": proxy(408),
+  "a redirect": proxy(301),
+  "a 200 that is not JSON": proxy(200),
+  outcome_unknown: refusal(504, "outcome_unknown"),
+  internal: refusal(500, "internal"),
+};
+for (const [name, reply] of Object.entries(MAY_HAVE_ARRIVED)) {
+  test(`after ${name}, a definite unavailability leaves a write unknown, and a read rejected`, async () => {
+    await failure(scripted([reply, busy]).client.append("s", EVENT), OutcomeUnknownError);
+    await failure(scripted([reply, busy]).client.streamInfo("s"), UnavailableError);
+  });
+}
+
+const NEVER_ARRIVED: Record<string, Reply> = {
+  "a refused connection": refused,
+  "refusals at all addresses": networkError({ errors: [{ syscall: "connect" }, { syscall: "connect" }] }),
+  "an unknown host": networkError({ code: "ENOTFOUND", syscall: "getaddrinfo" }),
+  "a bad certificate": networkError({ code: "UNABLE_TO_VERIFY_LEAF_SIGNATURE" }),
+  "a proxy's 429": proxy(429),
+  shutting_down: refusal(503, "shutting_down"),
+};
+for (const [name, reply] of Object.entries(NEVER_ARRIVED)) {
+  test(`after ${name}, an append is still rejected`, async () => {
+    const error = await failure(scripted([reply, busy]).client.append("s", EVENT), UnavailableError);
+    assert.deepEqual([error.code, error.definite], ["no_majority", true]);
+  });
+}
+
+test("after a lost response, only a rejection that no attempt can get past is final", async () => {
+  const final = [conflict(1, 2), conflict("no_stream", 1), refusal(409, "condition_failed", { number: 3 })];
+  const open = [
+    conflict(3, 2),
+    conflict("exists", 0),
+    refusal(409, "condition_failed"),
+    refusal(403, "access_denied"),
+  ];
+  for (const reply of final) await failure(scripted([reset, reply]).client.append("s", EVENT), RejectedError);
+  for (const reply of open) {
+    const error = await failure(scripted([reset, reply]).client.append("s", EVENT), OutcomeUnknownError);
+    assert(error.cause instanceof RejectedError);
+  }
+});
+
+test("after a lost response, no rejection of an append without events is final", async () => {
+  const timers = [{ name: "t", delayMs: 1, event: EVENT }];
+  const timed = scripted([reset, conflict(1, 2)]).client.append("s", [], { timers, expectedVersion: 1 });
+  await failure(timed, OutcomeUnknownError);
+  const { client } = scripted([reset, refusal(409, "mark_refused")]);
+  await failure(
+    client.appendMany([], { partition: 0, marks: [{ name: "m", position: 1 }] }),
+    OutcomeUnknownError,
+  );
+});
+
+test("a rejection is typed, and is not retried", async () => {
+  const { client, nodes } = scripted([conflict(1, 2), proxy(401)]);
+  const error = await failure(client.append("s", EVENT), WrongExpectedVersionError);
+  assert.deepEqual([error.name, error.details.actual], ["WrongExpectedVersionError", 2]);
+  assert.equal((await failure(client.append("s", EVENT), RejectedError)).code, "http_error");
+  assert.equal(nodes(), "aa");
+});
+
+test("retry() repeats the ids, and remembers the earlier attempts", async () => {
+  const { client, sent } = scripted([reset, ...Array(6).fill(busy), ok(APPENDED)]);
+  const first = await failure(client.append("s", [EVENT, EVENT]), OutcomeUnknownError);
+  const second = await failure(first.retry(), OutcomeUnknownError);
+  assert.deepEqual(await second.retry(), await scripted([appended]).client.append("s", EVENT));
+  assert.deepEqual(
+    sent.at(-1)?.json.events,
+    first.eventIds.map((id) => ({ id, ...EVENT })),
+  );
+  assert.equal(first.eventIds.length, 2);
+});
+
+test("a removal without an upper bound is not repeated after a lost response", async () => {
+  const cases: [(client: Client) => Promise<unknown>, boolean][] = [
+    [(client) => client.delete("s"), false],
+    [(client) => client.erase("s", "all"), false],
+    [(client) => client.delete("s", { expectedVersion: 3 }), true],
+    [(client) => client.erase("s", [1]), true],
+    [(client) => client.truncate("s", 2), true],
+  ];
+  for (const [remove, isRepeated] of cases) {
+    const { client, nodes } = scripted([refused, reset, ok({})]);
+    await (isRepeated ? remove(client) : failure(remove(client), OutcomeUnknownError));
+    assert.equal(nodes(), isRepeated ? "abc" : "ab");
+  }
+});
+
+test("a node that hangs is left, and its request is aborted", async () => {
+  const stalledBody = () => new Response(new ReadableStream(), { status: 201 });
+  const { client, sent, nodes } = scripted([hang, stalledBody, appended], { attemptTimeoutMs: 20 });
+  await client.append("s", EVENT);
+  assert(nodes().startsWith("abc") && sent[0]?.signal.aborted && sent[1]?.signal.aborted);
+  await failure(scripted([hang], { timeoutMs: 50 }).client.append("s", EVENT), OutcomeUnknownError);
+});
+
+test("Retry-After keeps the client from that node, and a rate limit from all", async () => {
+  const avoiding = scripted([busy, refused, refused, appended]);
+  await avoiding.client.append("s", EVENT);
+  assert.equal(avoiding.nodes(), "abcb");
+  const limited = scripted([refusal(503, "overloaded", { retry_after_ms: 50 }), appended]);
+  const start = performance.now();
+  await limited.client.append("s", EVENT);
+  assert(performance.now() - start >= 50);
+  assert.equal(limited.nodes(), "aa");
+});
+
+test("each node of another cluster is asked once", async () => {
+  const { client, sent, nodes } = scripted([refusal(412, "wrong_cluster")], { foundingId: "f1" });
+  assert.equal((await failure(client.append("s", EVENT), RejectedError)).code, "wrong_cluster");
+  assert.deepEqual([nodes(), sent[0]?.headers["x-allsource-founding-id"]], ["abc", "f1"]);
+});
+
+test("an aborted write is unknown only if it was sent", async () => {
+  const stop = new AbortController();
+  const { client, nodes } = scripted([
+    (request) => {
+      stop.abort();
+      return hang(request);
+    },
+  ]);
+  const error = await failure(client.append("s", EVENT, { signal: stop.signal }), OutcomeUnknownError);
+  assert.equal(error.cause, stop.signal.reason);
+  await assert.rejects(client.append("s", EVENT, { signal: stop.signal }), { name: "AbortError" });
+  assert.deepEqual([nodes(), client.url], ["a", "http://a"]);
+});
+
+test("calls beyond maxConcurrency wait, and share one listener on their signal", async () => {
+  let [active, peak] = [0, 0];
+  const slow: Reply = async (request) => {
+    peak = Math.max(peak, ++active);
+    await new Promise(setImmediate);
+    active--;
+    return appended(request);
+  };
+  const { client } = scripted([slow], { maxConcurrency: 3 });
+  const { signal } = new AbortController();
+  await Promise.all(Array.from({ length: 50 }, () => client.append("s", EVENT, { signal })));
+  assert.deepEqual([peak, getEventListeners(signal, "abort").length], [3, 1]);
+});
+
+test("a call that times out in the queue is rejected, and takes no permit with it", async () => {
+  const { client } = scripted([hang, appended], { maxConcurrency: 1 });
+  const stop = new AbortController();
+  const first = failure(client.append("s", EVENT, { signal: stop.signal }), OutcomeUnknownError);
+  const error = await failure(client.append("s", EVENT, { timeoutMs: 10 }), UnavailableError);
+  assert.equal(error.code, "queue_full");
+  stop.abort();
+  await first;
+  await client.append("s", EVENT);
+});
+
+test("the token is fetched for each attempt, and a bad one is not echoed", async () => {
+  let count = 0;
+  const { client, sent } = scripted([refused, appended], { token: async () => `t${++count}\n` });
+  await client.append("s", EVENT);
+  assert.deepEqual(
+    sent.map(({ headers }) => headers.authorization),
+    ["Bearer t1", "Bearer t2"],
+  );
+  const broken = scripted([], { token: "se\ncret" }).client;
+  assert(!(await failure(broken.append("s", EVENT), InvalidRequestError)).message.includes("cret"));
+});
+
+test("appends carry the highest timestamp, until a leader finds it too far ahead", async () => {
+  const at = (clock: number) => ok(APPENDED, 201, { "x-allsource-clock": String(clock) });
+  const ahead = refusal(409, "timestamp_ahead", { after_us: 9e9, now_us: 1000 });
+  const { client, sent } = scripted([at(9e9), at(5), ahead, at(9e9 + 1), at(2000)]);
+  await client.append("s", EVENT);
+  await client.append("s", EVENT);
+  assert.equal((await failure(client.append("s", EVENT), RejectedError)).code, "timestamp_ahead");
+  await client.append("s", EVENT);
+  await client.append("s", EVENT);
+  const carried = sent.map(({ headers }) => Number(headers["x-allsource-clock"] ?? 0));
+  assert.deepEqual([carried, client.clock], [[0, 9e9, 9e9, 1000, 1000], 2000]);
+});
+
+test("a deletion is not held up by a timestamp that is too far ahead", async () => {
+  const { client, sent } = scripted([
+    refusal(409, "timestamp_ahead", { after_us: 9e9, now_us: 1000 }),
+    ok({}),
+  ]);
+  client.observe(9e9);
+  await client.delete("s");
+  assert.deepEqual(
+    sent.map(({ headers }) => headers["x-allsource-clock"]),
+    ["9000000000", "1000"],
+  );
+});
+
+test("bad arguments are rejected before anything is sent", async () => {
+  const { client, sent } = scripted([appended]);
+  const calls = [
+    client.append("\ud800", EVENT),
+    client.append(undefined as never, EVENT),
+    client.append("s", { type: "T", data: undefined }),
+    client.append("s", { ...EVENT, labels: ["x"] } as never),
+    client.append("s", EVENT, { expected_version: 1 } as never),
+    client.append("s", EVENT, { expectedVersion: NaN }),
+    client.append("s", EVENT, { timeoutMs: NaN }),
+    client.append("s", [], { timers: [{ name: "t", event: EVENT, due: new Date("never") }] }),
+    client.delete("s", { expectedversion: 1 } as never),
+    client.erase("s", undefined as never),
+  ];
+  await Promise.all(calls.map((call) => failure(call, InvalidRequestError)));
+  assert.equal(sent.length, 0);
+  for (const urls of [[], "localhost:8101", "http://user:secret@a", "http://a?b"]) {
+    assert.throws(() => new Client({ urls }), InvalidRequestError);
+  }
+});

@@ -1,0 +1,119 @@
+import assert from "node:assert/strict";
+import { mock, test } from "node:test";
+import { EventsDeletedError, HistoryChangedError, UnavailableError } from "../../src/index.js";
+import { EventStreamParser } from "../../src/sse.js";
+import { busy, collect, failure, ok, type Reply, refusal, refused, scripted, stored } from "../fake.js";
+
+const message = (kind: string, id: string, data: object = {}) =>
+  `event: ${kind}\nid: ${id}\ndata: ${JSON.stringify(data)}\n\n`;
+const event = (version: number) => message("event", `c${version}`, stored(version));
+const end = (error: string) => message("end", "ignored", { error, message: error, definite: true });
+
+/** A response with these chunks, after which the connection closes, breaks, or stays silent. */
+function stream(chunks: string[], then: "close" | "break" | "silence" = "silence", cancel = () => {}): Reply {
+  return () => {
+    const pending = [...chunks];
+    const body = new ReadableStream(
+      {
+        pull(controller) {
+          if (pending.length > 0) controller.enqueue(new TextEncoder().encode(pending.shift()));
+          else if (then === "close") controller.close();
+          else if (then === "break") controller.error(new TypeError("terminated"));
+        },
+        cancel,
+      },
+      { highWaterMark: 0 },
+    );
+    return new Response(body, { headers: { "content-type": "text/event-stream" } });
+  };
+}
+
+test("the parser gives the same messages wherever the bytes are split", () => {
+  const bytes = new TextEncoder().encode(
+    ": hi\nid: 1\n\nevent:e\r\ndata: é😀\u2028\r\ndata:  b\r\n\r\nid: cut",
+  );
+  for (let size = 1; size <= bytes.length; size++) {
+    const parser = new EventStreamParser();
+    const messages = [];
+    for (let at = 0; at < bytes.length; at += size) {
+      messages.push(...parser.push(bytes.subarray(at, at + size)));
+    }
+    assert.deepEqual(messages, [{ id: "1" }, { event: "e", data: "é😀\u2028\n b" }]);
+  }
+});
+
+test("a subscription resumes from its cursor after every kind of failure", async () => {
+  const { client, sent, nodes } = scripted([
+    stream(["id: c0\n\n"], "close"),
+    stream([event(1), event(2).slice(0, -1)], "break"),
+    refused,
+    stream([event(2) + end("shutting_down")]),
+    ok({ a: "proxy's page" }),
+    stream([event(3)]),
+  ]);
+  const events = await collect(client.subscribe({ from: "end" }), 3);
+  assert.deepEqual(
+    events.map(({ version, cursor }) => `${version}${cursor}`),
+    ["1c1", "2c2", "3c3"],
+  );
+  const starts = sent.map(({ query }) => query.get("after") ?? query.get("from"));
+  assert.deepEqual(starts, ["end", "c0", "c1", "c1", "c2", "c2"]);
+  assert.equal(nodes(), "abcabc");
+  assert.equal(client.clock, Date.parse("2026-01-31T12:00:00Z") * 1000 + 1);
+});
+
+test("a silent connection is closed and replaced", async () => {
+  const cancel = mock.fn();
+  const { client, nodes } = scripted([1, 2].map((version) => stream([event(version)], "silence", cancel)));
+  assert.equal((await collect(client.subscribe({ idleTimeoutMs: 20 }), 2)).length, 2);
+  assert.deepEqual([nodes(), cancel.mock.callCount()], ["ab", 2]);
+});
+
+test("an idle subscription leaves a node that has lost its peers", async () => {
+  const idle = stream([event(1), "id: c1\n\n", "id: c1\n\n"]);
+  const { client, sent, nodes } = scripted([idle, ok({}), refusal(503, "not_ready"), stream([event(2)])]);
+  await collect(client.subscribe(), 2);
+  assert.deepEqual([nodes(), sent[1]?.path], ["aaab", "/health/ready"]);
+});
+
+test("only the first connection gives up", async () => {
+  await failure(collect(scripted([busy]).client.subscribe()), UnavailableError);
+  const { client } = scripted([stream([event(1)], "close"), busy, busy, busy, stream([event(2)])]);
+  assert.equal((await collect(client.subscribe(), 2)).length, 2);
+});
+
+test("a permanent error ends the iteration after the events before it", async () => {
+  const subscription = scripted([stream([event(1) + end("history_changed")])]).client.subscribe();
+  await failure(collect(subscription), HistoryChangedError);
+  assert.equal(subscription.cursor, "c1");
+});
+
+test("deleted events are an error or a callback, and the cursor waits for the callback", async () => {
+  const deleted = message("deleted", "c3", { count: 2, partition: 0 });
+  const { client } = scripted([stream([event(1) + deleted + event(4)])]);
+  const strict = client.subscribe();
+  const error = await failure(collect(strict), EventsDeletedError);
+  assert.deepEqual([error.details, strict.cursor], [{ count: 2, partition: 0, cursor: "c3" }, "c1"]);
+  const seen: unknown[] = [];
+  const lenient = client.subscribe({ onDeleted: ({ count }): unknown => seen.push(count, lenient.cursor) });
+  await collect(lenient, 2);
+  assert.deepEqual(seen, [2, "c1"]);
+});
+
+test("the cursor is never ahead of the events that the loop has received", async () => {
+  const { client, sent } = scripted([stream([event(1) + event(2) + event(3)]), stream([event(2)])]);
+  const subscription = client.subscribe();
+  await collect(subscription, 1);
+  await collect(subscription, 1);
+  assert.equal(sent[1]?.query.get("after"), "c1");
+});
+
+test("an abort ends a waiting subscription, closes its connection, and blames no node", async () => {
+  const [stop, cancel] = [new AbortController(), mock.fn()];
+  const { client } = scripted([stream([message("caught-up", "c0")], "silence", cancel)]);
+  const onCaughtUp = () => setTimeout(() => stop.abort());
+  await assert.rejects(collect(client.subscribe({ signal: stop.signal, onCaughtUp })), {
+    name: "AbortError",
+  });
+  assert.deepEqual([cancel.mock.callCount(), client.url], [1, "http://a"]);
+});
