@@ -25,7 +25,10 @@ _GENERATOR = ("node_modules/openapi-typescript/bin/cli.js", "--default-non-nulla
 
 
 def served_document() -> dict[str, Any]:
-    with MemoryNode() as node, build_opener(ProxyHandler({})).open(f"{node.http}/v1/openapi.json") as answer:
+    with (
+        MemoryNode() as node,
+        build_opener(ProxyHandler({})).open(f"{node.http}/v1/openapi.json") as answer,
+    ):
         return json.load(answer)
 
 

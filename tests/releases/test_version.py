@@ -1,5 +1,6 @@
 """This version has a number of its own, and everything that names a version names that one."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -18,6 +19,7 @@ WITH_IMAGE_TAGS = (
     "deploy/docker/Dockerfile",
     "docs/operating/containers.md",
 )
+NPM_FILES = ("clients/typescript/package.json", "clients/typescript/package-lock.json")
 
 
 def declared_version(source: Path) -> str:
@@ -30,6 +32,8 @@ def declared_version(source: Path) -> str:
 def copies(source: Path) -> set[str]:
     chart = yaml.safe_load((source / "deploy/helm/allsource/Chart.yaml").read_text())
     versions = {chart["version"], chart["appVersion"]}
+    package, lock = [json.loads((source / name).read_text()) for name in NPM_FILES]
+    versions |= {package["version"], lock["version"], lock["packages"][""]["version"]}
     for name in WITH_IMAGE_TAGS:
         tags = re.findall(r"allsource:(\d[\w.]*)", (source / name).read_text())
         assert tags, name
@@ -66,7 +70,7 @@ def test_only_the_table_of_releases_names_their_commits():
     assert subprocess.check_output(command, cwd=ROOT, text=True).split() == ["docs/operating/upgrades.md"]
 
 
-def test_the_chart_and_the_image_have_this_version():
+def test_the_chart_the_image_and_the_npm_package_have_this_version():
     assert copies(ROOT) == {declared_version(ROOT)} == {VERSION}
 
 
@@ -74,8 +78,8 @@ def test_the_chart_and_the_image_have_this_version():
 def test_one_command_changes_the_version_everywhere(tmp_path):
     for folder in ("deploy", "docs/operating", "scripts"):
         shutil.copytree(ROOT / folder, tmp_path / folder)
-    (tmp_path / "config").mkdir()
-    for name in ("pyproject.toml", "config/version.py"):
+    for name in ("pyproject.toml", "config/version.py", *NPM_FILES):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     command = tmp_path / "scripts/set-version"
     assert subprocess.run([command, "v12"], capture_output=True, check=False).returncode == 1
