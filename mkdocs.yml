@@ -35,6 +35,7 @@ nav:
       - Subscriptions: guides/subscriptions.md
       - Read in order: guides/ordering.md
       - Consumer groups: guides/consumer-groups.md
+      - Workers in any language: guides/http-workers.md
       - Delete events: guides/deleting.md
       - Embedded use: guides/embedded.md
       - Search and analytics: guides/analytics.md
@@ -95,6 +96,7 @@ nav:
       - Retention: reference/http/retention.md
       - Subscribe: reference/http/subscribe.md
       - Consumer groups: reference/http/groups.md
+      - Group members: reference/http/group-members.md
       - Cluster status: reference/http/cluster.md
       - Membership: reference/http/membership.md
       - Maintenance: reference/http/maintenance.md

@@ -66,6 +66,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
 from allsource.node.participation import Participation
+from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.joining import Joining
 from allsource.node.reconcile.local_replicas import DamagedPartitions, LocalReplicas
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member, log_ends_of
@@ -74,7 +75,6 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.faults import FaultLog, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.read.pages import Pages
-from allsource.node.retention.peers import PeerRequests
 from allsource.node.status import NodeStatus, shared
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
@@ -417,6 +417,7 @@ class Parts:
             insecure=participation.view.insecure_callers if transition_of(settings) else None,
             counts_plain=settings.tls.is_optional,
             retention=lambda: member.retention if (member := self._member()) else None,
+            node_id=node_id,
             peers=PeerRequests(
                 participation.view.http_addresses_of_peers, settings.secret, self._dials_with
             ),

@@ -214,8 +214,8 @@ class RunningNode:
 
     async def leave(self, timeout_s: float) -> None:
         """Reject new requests, finish those in flight, and transfer every leadership. Before that, flush
-        the audit trail for at most a quarter of the time."""
-        await self.parts.trail.flush(timeout_s / 4)
+        the audit trail and stop the group members of HTTP workers, for at most a quarter of the time."""
+        await asyncio.gather(self.parts.trail.flush(timeout_s / 4), self.parts.http.drain(timeout_s / 4))
         if (member := self.parts.participation.member) is not None:
             await member.leave(timeout_s * 3 / 4)
 

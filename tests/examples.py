@@ -18,7 +18,7 @@ def page(name: str) -> str:
 def http_reference() -> str:
     """The text of the HTTP reference: its first page, then the topics in the order of that page's table."""
     first = page("reference/http")
-    topics = re.findall(r"^\| \[.+\]\((http/\w+)\.md\)", first, re.MULTILINE)
+    topics = re.findall(r"^\| \[.+\]\((http/[\w-]+)\.md\)", first, re.MULTILINE)
     return "".join([first, *(page(f"reference/{topic}") for topic in topics)])
 
 

@@ -58,6 +58,10 @@ MAY_IMPORT = {
         "allsource.config.text_file",
     ),
     "allsource.node": ("allsource.node", "allsource.cluster", "allsource.storage", "allsource.config"),
+    "allsource.node.http": (  # it runs the client's member of a consumer group for an HTTP worker
+        *("allsource.node", "allsource.cluster", "allsource.storage", "allsource.config"),
+        *("allsource.client.consuming", "allsource.client.errors", "allsource.client.unpacking"),
+    ),
     "allsource.cli": ("allsource",),
     "allsource.eventsourcing": ("allsource.eventsourcing", "allsource.client", "allsource.storage"),
     "allsource.client": (

@@ -19,8 +19,10 @@ from allsource.cluster.protocol.requests import (
     FindEventId,
     FindEvents,
     FoundPage,
+    GroupHeartbeat,
     ListStreams,
     MarkState,
+    MemberShare,
     PartitionPage,
     ReadMark,
     ReadPartition,
@@ -82,6 +84,8 @@ class ToyStore:
                 )
             case ReadStats():
                 return self.read_stats(request)
+            case GroupHeartbeat():
+                return MemberShare(request.group, False, 0, (), ())
             case DescribeCluster():
                 return ClusterView(self.view)
 

@@ -24,9 +24,12 @@ _Key = TypeVar("_Key")
 _Result = TypeVar("_Result")
 
 
-def connector(tls: Callable[[], ssl.SSLContext | None]) -> aiohttp.TCPConnector:
-    """A connector that resolves the name for every new connection. `tls` returns the context, or None."""
-    return aiohttp.TCPConnector(ssl=tls() or True, resolver=_ProbingResolver(tls), use_dns_cache=False)
+def connector(tls: Callable[[], ssl.SSLContext | None], connections_max: int = 100) -> aiohttp.TCPConnector:
+    """A connector that resolves the name for every new connection. `tls` returns the context, or None.
+    `connections_max` 0 means no limit."""
+    return aiohttp.TCPConnector(
+        ssl=tls() or True, resolver=_ProbingResolver(tls), use_dns_cache=False, limit=connections_max
+    )
 
 
 def why_no_response(error: Exception) -> str:

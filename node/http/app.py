@@ -27,6 +27,7 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import error_response, http_error, internal_error
 from allsource.node.http.groups.routes import GroupRoutes
+from allsource.node.http.groups.workers import WorkerRoutes
 from allsource.node.http.guards import (
     Hosts,
     add_cors_headers,
@@ -50,6 +51,7 @@ from allsource.node.http.reads import ReadRoutes
 from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES
 from allsource.node.http.retention import RetentionRoutes
 from allsource.node.http.scavenge import ScavengeRoutes
+from allsource.node.http.server import DRAIN
 from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
@@ -57,8 +59,8 @@ from allsource.node.http.timers import TimerRoutes
 from allsource.node.http.writes import WriteRoutes
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.node.observe.insecure_callers import InsecureCallers
+from allsource.node.peer_requests import PeerRequests
 from allsource.node.reconcile.controller import Controller
-from allsource.node.retention.peers import PeerRequests
 from allsource.node.retention.service import Retention
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
@@ -111,6 +113,7 @@ def make_app(
     activity: Callable[[], ActivityRecorder | None] = lambda: None,
     console: Console | None = None,
     founding: PartialFounding | None = None,
+    node_id: str = "node",
 ) -> web.Application:
     """Build the application.
 
@@ -124,6 +127,7 @@ def make_app(
     - `founding` founds the cluster without some nodes, at a request that is signed in the same way.
     - `check_old_node` decides whether a node of an older release may join.
     - `retention` previews changes of the retention policies, with the help of its `peers`.
+    - `node_id` starts the names of the group members that it runs. Its `peers` run the others.
     - `console` enables `/ui/`, and cross-origin requests from the members' pages.
     - `activity` returns the recent history of the cluster, or None until the node has joined.
     - `hosts` are the accepted `Host` names.
@@ -148,6 +152,11 @@ def make_app(
     subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
     shared = service, limits, partitions, admission
+    workers = WorkerRoutes(*shared, node_id, peers)
+    app[DRAIN] = workers.drain
+    app.on_shutdown.append(workers.close)
+    if callers is not None:
+        callers.users.on_change.append(workers.end_revoked)
     routes: list[object] = [
         WriteRoutes(*shared),
         ReadRoutes(*shared),
@@ -157,6 +166,7 @@ def make_app(
         TimerRoutes(*shared),
         subscriptions,
         GroupRoutes(*shared),
+        workers,
         RetentionRoutes(*shared, audit, retention, peers),
         ActivityRoutes(activity),
     ]

@@ -15,6 +15,7 @@ from typing import Any
 
 from aiohttp import web
 
+from allsource.client.errors import HandlerFailed
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
@@ -53,6 +54,18 @@ class PreconditionFailed(Rejected):
     code = "precondition_failed"
 
 
+class MemberGone(Rejected):
+    """The member of a group has ended, or its node cannot be reached: join the group again."""
+
+    code = "member_gone"
+
+
+class BatchLost(Rejected):
+    """The batch is no longer this member's to settle: stop working on it, and fetch again."""
+
+    code = "batch_lost"
+
+
 STATUS_OF = {
     Unauthorized: 401,
     AccessDenied: 403,
@@ -75,6 +88,9 @@ STATUS_OF = {
     MarkRefused: 409,
     MapChanged: 409,
     EventIdConflict: 409,
+    BatchLost: 409,
+    HandlerFailed: 409,
+    MemberGone: 410,
     StreamDeleted: 410,
     EventsDeleted: 410,
     UpgradeRequired: 409,

@@ -104,6 +104,8 @@ class Operation:
     """Whether the route needs no authentication."""
     takes_cloud_events: bool = False
     """Whether the body may also be CloudEvents."""
+    delivers_events: bool = False
+    """Whether the response has events, but is not a page."""
     is_signed: bool = False
     """Whether the request must be signed with the cluster secret."""
     requires_body: bool = True
@@ -133,7 +135,8 @@ class Operation:
     @property
     def has_clock(self) -> bool:
         """Whether the route appends or reads events, and so takes and returns the caller's clock."""
-        return TimestampAhead in self.errors or any(returns.is_page for returns in self.responses.values())
+        has_page = any(returns.is_page for returns in self.responses.values())
+        return TimestampAhead in self.errors or has_page or self.delivers_events
 
     @cached_property
     def query_parameters(self) -> Mapping[str, Parameter]:

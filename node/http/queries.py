@@ -20,7 +20,6 @@ from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
 from allsource.storage.model.groups import check_group
 from allsource.storage.model.partition import (
-    STREAM_ID_BYTES_MAX,
     check_beginning,
     check_name,
     check_stream_id,
@@ -79,7 +78,7 @@ PREFIX = Parameter(
     "prefix",
     "query",
     "Only events of streams whose ids have this prefix.",
-    {"type": "string", "maxLength": STREAM_ID_BYTES_MAX, "pattern": schemas.BEGINNING},
+    schemas.PREFIX,
 )
 PREFIXES = PREFIX._replace(
     about="Only events of streams whose ids have this prefix; may be given several times.",

@@ -27,8 +27,8 @@ from allsource.node.http.queries import TIMEOUTS, Query
 from allsource.node.http.responses import respond
 from allsource.node.http.submission import ServiceRoutes
 from allsource.node.observe.audit import Audit
+from allsource.node.peer_requests import PeerRequests
 from allsource.node.requests.internal import within
-from allsource.node.retention.peers import PeerRequests
 from allsource.node.retention.policies import affected_prefixes, authorize, change_policies, read_policies
 from allsource.node.retention.service import Effect, Retention
 from allsource.storage.model.append import AppendPart, AppendRequest

@@ -35,6 +35,7 @@ def _name(not_first: str = "", never: str = "") -> Schema:
 
 BEGINNING = f"^[^{_CONTROL}]*$"
 """The pattern of a name prefix or a bound."""
+PREFIX: Schema = {"type": "string", "maxLength": STREAM_ID_BYTES_MAX, "pattern": BEGINNING}
 NAME = _name()
 """A stream that is read, or a mark: at most 128 bytes of UTF-8."""
 OWN_NAME = _name(not_first="$")
@@ -67,6 +68,8 @@ EXPECTED: Schema = {
 }
 FLAG: Schema = {"type": "boolean", "default": False}
 MOMENT: Schema = {"type": "string", "format": "date-time"}
+START: Schema = {"anyOf": [{"type": "string", "enum": ["start", "end"]}, MOMENT], "default": "start"}
+MEMBER: Schema = {"type": "string", "pattern": "^([A-Za-z0-9_.-]{1,64})-http-([0-9a-f]{12})[0-9a-f]{12}$"}
 TOKEN: Schema = {"type": "string", "pattern": "^([0-9]{1,6}:[0-9]{1,19})?$"}
 PLACE: Schema = {"type": "string", "pattern": "^([0-9]{1,6}):([0-9]{1,19})$"}
 TIMEOUT: Schema = {

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
 from aiohttp import web
 
@@ -19,6 +20,9 @@ from allsource.storage.model.errors import AllsourceError
 BACKLOG = 256
 SHUTDOWN_TIMEOUT_S = 2.0
 """How long `HttpServer.stop` waits for responses in flight."""
+
+DRAIN: web.AppKey[Callable[[], Awaitable[None]]] = web.AppKey("drain")
+"""Ends the application's work that outlives requests."""
 
 _PLAIN_BODY = (
     b'{"error":"tls_needed","message":"this port requires TLS: connect with https://","definite":true}\n'
@@ -99,6 +103,12 @@ class HttpServer:
             raise AllsourceError(
                 f"cannot listen for HTTP on {self._host}:{self._port}: {error.strerror or error}; {advice}"
             ) from error
+
+    async def drain(self, timeout_s: float) -> None:
+        """Begin a graceful stop, while the node still serves requests."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._runner.app[DRAIN]()
 
     async def stop(self) -> None:
         """Stop listening, let the responses in flight finish, and close the connections."""

@@ -2,6 +2,5 @@
 
 Modules
     policies   reads the policies, and authorizes and stores a change
-    peers      asks the other nodes for their part of a preview
     service    the background rounds, what they keep for consumer groups, and the preview of a change
 """

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any, NamedTuple
 
 from allsource.client import BINARY, Backoff, Client, Consumer, Context, Event, SqliteTable
 from allsource.typed import EventTypes
 from tests.lifecycle.model import Filter, key_of
+from tests.support.http_workers import HttpWorker
 
 TYPES = ("Paid", "Refunded")
 FILTERS = {
@@ -28,6 +31,8 @@ GROUPS: dict[str, dict[str, Any]] = {
     "model": {"table": True, "poison": "stop", "on_deleted": "skip", "batch": 3, "ordered": True},
 }
 """The options of each group. The group with notices has a typed handler."""
+OVER_HTTP = {"mailer": 0, "search": 1}
+"""In these groups every second member is an HTTP worker, beginning with the member of this number."""
 SUBSCRIBERS = {
     "everything": {},
     "orders": {"prefix": "order-"},
@@ -41,15 +46,17 @@ class Member(NamedTuple):
     """A running consumer."""
 
     filter: Filter
-    consumer: Consumer
+    consumer: Consumer | HttpWorker
     task: asyncio.Task[None]
 
 
 class Group:
     """The workers of one consumer group, and their database."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, urls: Callable[[], list[str]]) -> None:
         self.name = name
+        self._urls = urls
+        self._started = count()
         self.options = GROUPS[name]
         self.has_table = "table" in self.options
         self.members: list[Member] = []
@@ -71,13 +78,23 @@ class Group:
         self._table = SqliteTable(self.database)
 
     def start(self, client: Client, wanted: Filter) -> Member:
-        options = {**self.options, "table": self._table if self.has_table else None}
-        handler = self._handle_batch if "batch" in options else self._handle
-        consumer = client.consumer(
-            self.name, prefix=wanted.prefix or None, types=wanted.types, retry=Backoff(1), **options
-        )(self._typed() if "notices" in options else handler)
+        is_http = next(self._started) % 2 == OVER_HTTP.get(self.name)
+        consumer = self._http_worker(wanted) if is_http else self._consumer(client, wanted)
         self.members.append(Member(wanted, consumer, asyncio.create_task(consumer.run())))
         return self.members[-1]
+
+    def _consumer(self, client: Client, wanted: Filter) -> Consumer:
+        options = {**self.options, "table": self._table if self.has_table else None}
+        handler = self._handle_batch if "batch" in options else self._handle
+        return client.consumer(
+            self.name, prefix=wanted.prefix or None, types=wanted.types, retry=Backoff(1), **options
+        )(self._typed() if "notices" in options else handler)
+
+    def _http_worker(self, wanted: Filter) -> HttpWorker:
+        options = {key: value for key, value in self.options.items() if key != "concurrency"}
+        prefixes = [wanted.prefix] if isinstance(wanted.prefix, str) else wanted.prefix
+        options |= {"prefixes": [*filter(None, prefixes)], "types": wanted.types}
+        return HttpWorker(self._urls, self.name, self._handle, attempts=1, lease_ms=3000, **options)
 
     async def stop(self, *members: Member, abruptly: bool = False) -> None:
         """Stop these members, by default all. The next member meets again whatever error they raise."""

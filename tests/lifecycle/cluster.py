@@ -128,6 +128,11 @@ class Cluster:
         addresses = [f"{node['host']}:{node['port']}" for node in self.members.values()]
         return RetryingClient(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
 
+    def urls(self) -> list[str]:
+        """The HTTP address of each machine's first node, whether it runs or not."""
+        firsts = [node for name, node in self.members.items() if name not in self.second_processes]
+        return [f"http://{node['host']}:{node['http_port']}" for node in firsts]
+
     async def found(self) -> None:
         """Start all nodes for the first time, on empty or restored stores."""
         if self.postgres:

@@ -71,7 +71,7 @@ class World:
         """For ids and data."""
         self.step = 0
         self.model = Model()
-        self.groups = {name: Group(name) for name in GROUPS}
+        self.groups = {name: Group(name, lambda: self.cluster.urls()) for name in GROUPS}
         self.subscribers = {name: Subscriber() for name in SUBSCRIBERS}
         self.moments: list[Moment] = []
         """One after each step on this cluster."""

@@ -23,6 +23,7 @@ from allsource.node.admission.users import User
 from allsource.node.http import schemas
 from allsource.node.http.bodies import read_bytes, read_object
 from allsource.node.http.callers import caller_of
+from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.groups import shapes
 from allsource.node.http.groups.parked import ParkedIndex
 from allsource.node.http.groups.store import ServiceStore
@@ -53,7 +54,7 @@ PARKED_MAX = 500
 BODY_BYTES_MAX = 4 << 10
 """A partition and a position, after which a page of parked events starts."""
 
-_NAME = (
+GROUP_NAME = (
     Parameter("name", "path", "The group's name, percent-encoded.", schemas.GROUP, "billing"),
     ID._replace(schema=schemas.GROUP),
 )
@@ -111,7 +112,7 @@ class GroupRoutes(ServiceRoutes):
         "getGroup",
         {200: Returns("The group.", shapes.GroupDetails)},
         errors=(*NEEDS_LEADER, NotFound),
-        parameters=(*_NAME, *_READ),
+        parameters=(*GROUP_NAME, *_READ),
         note=_TO_READ,
     )
     async def describe(self, request: web.Request) -> web.Response:
@@ -126,7 +127,7 @@ class GroupRoutes(ServiceRoutes):
         {200: Returns("A page of parked events.", shapes.ParkedList, {"next_after": None, "events": []})},
         errors=(*NEEDS_LEADER, NotFound),
         parameters=(
-            *_NAME,
+            *GROUP_NAME,
             _AFTER,
             LIMIT._replace(about=f"The maximum number of events, capped at {PARKED_MAX}."),
             *_READ,
@@ -155,7 +156,7 @@ class GroupRoutes(ServiceRoutes):
         "pauseGroup",
         {200: Returns("The group is paused.", shapes.GroupPaused, {"group": "billing", "paused": True})},
         errors=_CHANGE_ERRORS,
-        parameters=(*_NAME, *TIMEOUTS),
+        parameters=(*GROUP_NAME, *TIMEOUTS),
         note=_TO_CHANGE,
     )
     async def pause(self, request: web.Request) -> web.Response:
@@ -174,7 +175,7 @@ class GroupRoutes(ServiceRoutes):
             )
         },
         errors=_CHANGE_ERRORS,
-        parameters=(*_NAME, *TIMEOUTS),
+        parameters=(*GROUP_NAME, *TIMEOUTS),
         note=_TO_CHANGE,
     )
     async def resume(self, request: web.Request) -> web.Response:
@@ -190,7 +191,7 @@ class GroupRoutes(ServiceRoutes):
             )
         },
         errors=_CHANGE_ERRORS,
-        parameters=(*_NAME, *TIMEOUTS),
+        parameters=(*GROUP_NAME, *TIMEOUTS),
         body=shapes.Replay,
         example={"stream": "order-1"},
         note=_TO_CHANGE,
@@ -219,7 +220,7 @@ class GroupRoutes(ServiceRoutes):
             )
         },
         errors=_CHANGE_ERRORS,
-        parameters=(*_NAME, *TIMEOUTS),
+        parameters=(*GROUP_NAME, *TIMEOUTS),
         body=shapes.Skip,
         example={"partition": 15, "position": 1},
         note=_TO_CHANGE,
@@ -243,7 +244,7 @@ class GroupRoutes(ServiceRoutes):
 
     async def _set_paused(self, request: web.Request, *, paused: bool) -> web.Response:
         store, name = self._store(request), group_in(request)
-        await _check_empty(request)
+        await check_empty(request)
         async with self._changing(request, store, name) as group:
             await (group.pause() if paused else group.resume())
         return respond(request, shapes.GroupPaused(group=name, paused=paused))
@@ -253,8 +254,9 @@ class GroupRoutes(ServiceRoutes):
         admission = UserAdmission(
             self.admission, self.service, caller_of(request).user, request.remote or ""
         )
-        local = query.is_local()
-        return ServiceStore(request, admission, self.partitions, query.timeout_ms(self.limits), local=local)
+        caller, context = caller_of(request), connection_context_of(request)
+        timeout_ms = query.timeout_ms(self.limits)
+        return ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=query.is_local())
 
     @asynccontextmanager
     async def _changing(
@@ -286,7 +288,8 @@ async def _existing(store: ServiceStore, name: str) -> GroupControl:
     return _control(store, name)
 
 
-async def _check_empty(request: web.Request) -> None:
+async def check_empty(request: web.Request) -> None:
+    """Raise `InvalidRequest` if the request has a body other than `{}`."""
     if (await read_bytes(request, BODY_BYTES_MAX)).strip() not in (b"", b"{}"):
         raise InvalidRequest("this route takes no body")
 

@@ -8,7 +8,10 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from allsource.node.http import schemas
+from allsource.node.http.shapes import StoredEvent
 from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.pages import TYPES_MAX
+from allsource.storage.model.prefixes import PREFIXES_MAX
 
 _Count = Annotated[int, Meta(ge=0)]
 _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -136,3 +139,81 @@ class Skipped(TypedDict):
     partition: _Count
     position: _Count
     skipped: _Count
+
+
+# -- members
+
+_Types = Annotated[
+    list[Annotated[str, Meta(extra_json_schema=schemas.EVENT_TYPE)]], Meta(max_length=TYPES_MAX)
+]
+_Prefix = Annotated[str, Meta(extra_json_schema=schemas.PREFIX)]
+_BatchNumber = Annotated[int, Meta(ge=1, le=NUMBER_MAX, description="The `batch` of the last fetch.")]
+
+
+class JoinGroup(msgspec.Struct, forbid_unknown_fields=True):
+    """The options of a member. An empty filter selects all events."""
+
+    prefixes: Annotated[list[_Prefix], Meta(max_length=PREFIXES_MAX)] = []
+    types: _Types = []
+    not_types: _Types = []
+    notices: Annotated[bool, Meta(description="Also deliver each deletion as an event.")] = False
+    ordered: Annotated[bool, Meta(description="One member gets all events, causes first.")] = False
+    start: Annotated[
+        str, Meta(description="Where a new group starts.", extra_json_schema=schemas.START)
+    ] = msgspec.field(default="start", name="from")
+    batch: Annotated[int, Meta(ge=1, le=1000, description="The most events in a batch.")] = 100
+    attempts: Annotated[int, Meta(ge=1, le=NUMBER_MAX, description="Before `poison` applies.")] = 5
+    backoff_ms: Annotated[int, Meta(ge=1, le=3_600_000, description="After the first attempt.")] = 100
+    backoff_max_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 30_000
+    poison: Literal["stop", "park"] = "stop"
+    on_deleted: Literal["skip", "raise"] = "skip"
+    lease_ms: Annotated[
+        int, Meta(ge=1000, le=3_600_000, description="The member ends this long after its last request.")
+    ] = 10_000
+    replaces: (
+        Annotated[str, Meta(description="This worker's earlier member.", extra_json_schema=schemas.MEMBER)]
+        | UnsetType
+    ) = UNSET
+
+
+class MemberLease(TypedDict):
+    """A member, and the time within which its worker must send the next request; 0 once it has left."""
+
+    member: str
+    lease_ms: _Count
+
+
+class PartitionClaim(TypedDict):
+    """A partition of a batch. `generation` is a fencing token: every earlier holder had a lower one."""
+
+    partition: _Count
+    generation: _Count
+
+
+class FetchedBatch(TypedDict):
+    """Events to handle. Those of one stream are in order."""
+
+    batch: Annotated[int | None, Meta(description="The batch's number; null if there are no events.")]
+    attempt: Annotated[int, Meta(ge=0, description="Counts from 1; 0 without a batch.")]
+    claims: list[PartitionClaim]
+    warnings: Annotated[list[str], Meta(description="For the worker's log, such as deleted events.")]
+    events: list[StoredEvent]
+
+
+class CurrentBatch(msgspec.Struct, forbid_unknown_fields=True):
+    """The batch that the worker is handling."""
+
+    batch: _BatchNumber
+
+
+class FailedBatch(msgspec.Struct, forbid_unknown_fields=True):
+    """A batch that the worker could not handle."""
+
+    batch: _BatchNumber
+    index: (
+        Annotated[
+            int, Meta(ge=0, le=999, description="The event that failed. The events before it are handled.")
+        ]
+        | UnsetType
+    ) = UNSET
+    error: Annotated[str, Meta(description="The group stores its first 1000 characters.")] = ""

@@ -1,13 +1,13 @@
-"""Gives `GroupControl` the access of one HTTP caller to the service."""
+"""Gives the client's logic for groups the access of one HTTP caller to the service."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from typing import NamedTuple, TypeVar
 
-from aiohttp import web
-
+from allsource.client.errors import ClientClosed
+from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
@@ -21,24 +21,30 @@ from allsource.cluster.protocol.requests import (
     ReadPartition,
     ReadRequest,
     ReadStream,
+    Request,
     StreamPage,
     StreamsPage,
     of_types,
 )
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.pipeline import UserAdmission
-from allsource.node.http.callers import caller_of
-from allsource.node.http.connection_context import connection_context_of
+from allsource.node.admission.redaction import Reply
+from allsource.node.http.callers import Caller
+from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
-from allsource.node.requests.internal import PendingResult
+from allsource.node.http.subscriptions.feed import ServiceFeed
+from allsource.node.requests.context import RequestSource
+from allsource.node.requests.internal import TIMEOUT_MS, PendingResult
 from allsource.storage.model.append import append_part
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Overloaded
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.queries import append_of, marks_alone
+from allsource.storage.model.subscriptions import EventSource, Selection
+from allsource.storage.subscriptions.subscription import Subscription
 
 PAGE_EVENTS = 200
 """The largest page. A request reads one page of every partition at a time."""
@@ -60,7 +66,8 @@ class ServiceStore:
 
     def __init__(
         self,
-        request: web.Request,
+        caller: Caller,
+        context: ConnectionContext,
         admission: UserAdmission,
         partitions: int,
         timeout_ms: int,
@@ -70,8 +77,8 @@ class ServiceStore:
         self.partition_count = partitions
         self.local = local
         self.has_written = False
-        self._caller = caller_of(request)
-        self._context = connection_context_of(request)
+        self._caller = caller
+        self._context = context
         self._admission = admission
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout_ms / 1000
@@ -80,7 +87,7 @@ class ServiceStore:
 
     async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:
         """Admit and submit a request, and return its result."""
-        left_ms = int(1000 * (self._deadline - self._loop.time()))
+        left_ms = self._left_ms()
         if left_ms < 0:
             raise Overloaded("the request timed out; allow a longer `timeout`, or ask for a smaller page")
         pending = PendingResult()
@@ -91,9 +98,23 @@ class ServiceStore:
         self.has_written |= isinstance(outcome, AppendResult)
         return outcome
 
-    async def beat(self, group: str) -> MemberShare:
-        """Ask the group's coordinator who holds the partitions."""
-        return await self.ask(GroupHeartbeat(group), MemberShare)
+    def _left_ms(self) -> int:
+        return int(1000 * (self._deadline - self._loop.time()))
+
+    async def beat(
+        self,
+        group: str,
+        member: str = "",
+        holds: Iterable[int] = (),
+        *,
+        behind: int = 0,
+        leaves: bool = False,
+        ordered: bool = False,
+        has_prefixes: bool = False,
+    ) -> MemberShare:
+        """See `SendHeartbeat`."""
+        heartbeat = GroupHeartbeat(group, member, tuple(holds), behind, leaves)
+        return await self.ask(heartbeat._replace(ordered=ordered, has_prefixes=has_prefixes), MemberShare)
 
     async def count_lag(self, partition: int, position: int, wanted: GroupFilter) -> Lag:
         """See `CountLag`."""
@@ -113,13 +134,19 @@ class ServiceStore:
     async def read_mark(self, partition: int, name: str) -> MarkState:
         return await self.ask(ReadMark(partition, name, self.local), MarkState)
 
-    async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
-        return await self.ask(AppendRequest((), marks=tuple(marks), partition=partition), AppendResult)
+    async def move_marks(self, partition: int, marks: Iterable[tuple[str, int, int]]) -> AppendResult:
+        return await self.ask(marks_alone(partition, marks, self.partition_count), AppendResult)
 
     async def append(
-        self, stream: str, events: Events, expected_version: Expectation = "any"
+        self,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        marks: Iterable[tuple[str, int, int]] = (),
     ) -> AppendResult:
-        return await self.ask(AppendRequest((append_part(stream, events, expected_version),)), AppendResult)
+        part = append_part(stream, events, expected_version)
+        return await self.ask(append_of((part,), None, marks), AppendResult)
 
     async def read_stream(
         self,
@@ -161,3 +188,60 @@ class ServiceStore:
             from_version, end = current.next_from, end or current.current_version
             if not 0 < from_version <= end:
                 return
+
+
+class MemberAdmission(UserAdmission):
+    """Submits all requests of one member, until the member may store nothing more."""
+
+    is_closed = False
+    passes_heartbeats = True
+    """Whether the member can still tell its coordinator that it leaves, once this is closed."""
+
+    async def submit(
+        self,
+        request: Request,
+        timeout_ms: int,
+        reply: Reply,
+        source: RequestSource | None = None,
+        check_again: Callable[[], None] = lambda: None,
+    ) -> None:
+        if self.is_closed and not (self.passes_heartbeats and isinstance(request, GroupHeartbeat)):
+            raise ClientClosed("the member has ended")
+        await super().submit(request, timeout_ms, reply, source, check_again)
+
+
+class MemberStore(ServiceStore):
+    """The `ConsumerStore` of a member that this node runs for a worker. It outlives the worker's requests,
+    so each call has a timeout of its own."""
+
+    def __init__(self, caller: Caller, admission: MemberAdmission, feed: ServiceFeed) -> None:
+        super().__init__(caller, ConnectionContext(), admission, feed.partition_count, 0, local=False)
+        self.feed = feed
+        self.admission = admission
+        self.coordinator_heard = self._loop.time()
+        """When a heartbeat last got a response."""
+
+    def _left_ms(self) -> int:
+        return TIMEOUT_MS
+
+    async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:
+        result = await super().ask(asked, kind)
+        if isinstance(asked, GroupHeartbeat):
+            self.coordinator_heard = self._loop.time()
+        return result
+
+    async def read_partition(
+        self, partition: int, *, from_position: int = 1, limit: int = 1000, prefix: str = ""
+    ) -> PartitionEvents:
+        return await self._events(ReadPartition(partition, from_position, limit, prefix=prefix))
+
+    async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents:
+        return await self._events(ReadPartition(partition, position, 1, notices=True).among(prefix))
+
+    async def _events(self, read: ReadPartition) -> PartitionEvents:
+        page = await self.ask(read, PartitionPage)
+        events = page.events()
+        return PartitionEvents(page.partition, events, page.last_position, page.next_from, page.deleted)
+
+    def subscribe(self, *, stream: str, after: str) -> Subscription:
+        return Subscription(self.feed, Selection(stream=stream), after=after)

@@ -63,8 +63,12 @@ class ServiceFeed(ClusterFeed):
         context: ConnectionContext,
         user_admission: UserAdmission,
         selection: Selection,
+        *,
+        is_charged: bool = True,
     ) -> None:
-        """`user_admission` admits the subscriber's reads. `selection` is what it subscribes to."""
+        """`user_admission` admits the subscriber's reads. `selection` is what it subscribes to. Without
+        `is_charged`, the reader bounds its own memory, and does not call `sent`."""
+        self._is_charged = is_charged
         self.partition_count = partitions
         self.is_closed = False
         self.closing = False
@@ -108,7 +112,7 @@ class ServiceFeed(ClusterFeed):
         history: int,
     ) -> Span:
         asked = read_of(source, first, selection, limit, waits=waits, history=history)
-        ask = partial(self._ask, timeout_ms=WAIT_MS, place=(source, first))
+        ask = partial(self._ask, timeout_ms=WAIT_MS, place=(source, first) if self._is_charged else None)
         try:
             page = await fetch(ask, asked)
             if page is None:

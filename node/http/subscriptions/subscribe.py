@@ -55,7 +55,7 @@ START = (
         "from",
         "query",
         "Where to start.",
-        {"anyOf": [{"type": "string", "enum": ["start", "end"]}, schemas.MOMENT], "default": "start"},
+        schemas.START,
     ),
     Parameter("after", "query", "Start after this cursor.", {"type": "string"}),
     Parameter("Last-Event-ID", "header", "Like `after`, and takes precedence over it.", {"type": "string"}),
@@ -136,7 +136,7 @@ class Subscriptions:
             feed,
             selection,
             after=after,
-            start="beginning" if after else _start_in(query),
+            start="beginning" if after else start_of(query.text("from") or "start", "query parameter"),
             page=PAGE_EVENTS,
             on_deleted="skip" if query.choice("on_deleted", "skip", "raise") else "raise",
             prefetch_bytes=feed.prefetch_bytes,
@@ -314,15 +314,13 @@ def _selection_in(query: Query) -> Selection:
     )
 
 
-def _start_in(query: Query) -> Start:
-    text = query.text("from")
-    if text in ("", "start"):
+def start_of(text: str, what: str) -> Start:
+    """Parse `from`, which is a key or a query parameter (`what`)."""
+    if text == "start":
         return "beginning"
     if text == "end":
         return "end"
     try:
         return read_time(text)
     except ValueError:
-        raise InvalidRequest(
-            f"query parameter 'from' must be start, end or {TIME_FORMS}, not {text!r}"
-        ) from None
+        raise InvalidRequest(f"{what} 'from' must be start, end or {TIME_FORMS}, not {text!r}") from None

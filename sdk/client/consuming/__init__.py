@@ -13,7 +13,7 @@ partition_worker  handles one partition, from its `claim` to its release
 ordered_worker    passes the events of all partitions to their workers in one order
 attempts          retries the handler; parking keeps dead letters
 isolation         runs one handler call alone in the process, to find the event that crashes it
-failures          records why a member stopped
+failures          records why a member stopped; log has its logger
 tables            store the group's position in the user's database; table_parking adds dead letters to it
 rebuild           empties a projection and its table's positions together
 group             inspects and changes a group from outside

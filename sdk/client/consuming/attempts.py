@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.isolation import Isolation
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
 from allsource.client.consuming.parking import CRASHED, ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
@@ -36,14 +36,22 @@ from outside. Later ones are only recorded, so that the next member runs the rig
 POLL_S = 0.05
 """How often an event with a counted crash checks whether the other suspects are done."""
 
-_log = logging.getLogger("allsource.consumer")
-
 Record = Callable[[int | None], Awaitable[None]]
 """Stores that the next event is attempted, and the crashes that count against it if the process ends now
 (None: no change)."""
 QUOTED_MIN = 8
 """The length from which a part of a value counts as a quotation."""
 PLACEHOLDER = "[event data]"
+
+
+class LastAttempt(Exception):
+    """A handler's error after which the events are not attempted again. A batch is split as usual, so the
+    handler must raise it again for the one event. With `parks`, that event is parked whatever `poison` is.
+    `attempts` is the number that the group records."""
+
+    def __init__(self, reason: str, attempts: int, *, parks: bool) -> None:
+        super().__init__(reason)
+        self.attempts, self.parks = attempts, parks
 
 
 class Attempts:
@@ -80,7 +88,7 @@ class Attempts:
         self.failure: HandlerFailed | EventsDeleted | None = None
         """The failure that ended work on the partition."""
         if claim.suspect:
-            _log.warning(
+            LOG.get().warning(
                 "group %s: a member ended abruptly at event %d of partition %d or soon after it; the next "
                 "events are handled one at a time",
                 options.group,
@@ -237,7 +245,7 @@ class Attempts:
                     self._isolation.release(call)
             if error is None:
                 return None
-            _log.warning(
+            LOG.get().warning(
                 "group %s: attempt %d at event %d of partition %d failed: %r",
                 self._options.group,
                 attempt,
@@ -245,7 +253,7 @@ class Attempts:
                 claim.partition,
                 error,
             )
-            if attempt >= retry.attempts or self._given_up.is_set():
+            if attempt >= retry.attempts or self._given_up.is_set() or isinstance(error, LastAttempt):
                 return error
             await pause(retry.wait_s(attempt), self._given_up)
             attempt += 1
@@ -273,7 +281,10 @@ class Attempts:
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
         stored = repr(error) if isinstance(error, HandlerFailed) else without_data(repr(error), event)
-        if self._options.poison == "park":
+        parks = self._options.poison == "park"
+        if isinstance(error, LastAttempt):
+            attempts, parks = error.attempts, parks or error.parks
+        if parks:
             if self._table is None or not await self._table.is_handled(event):
                 await self._park(event, stored, attempts)
             return True

@@ -8,7 +8,6 @@ time: a member keeps its partitions as long as it sends heartbeats.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable
@@ -17,6 +16,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.ordered_worker import OrderedWorker
 from allsource.client.consuming.partition_worker import PartitionWorker
@@ -48,7 +48,6 @@ RELEASE_BEATS = 3
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
-_log = logging.getLogger("allsource.consumer")
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 
@@ -145,20 +144,22 @@ class FilterCheck:
         if old is not None:
             change = f"group {self._group}: the filter changes from ({old}) to ({self._own})"
             if self._own == old:
-                _log.info("group %s is ordered from now on", self._group)
+                LOG.get().info("group %s is ordered from now on", self._group)
             elif self._own.covers(old):
-                _log.info("%s", change)
+                LOG.get().info("%s", change)
             else:
-                _log.warning("%s; events that only the old one selects are no longer handled", change)
+                LOG.get().warning("%s; events that only the old one selects are no longer handled", change)
             await self._fence()
         return True
 
     async def _report(self) -> None:
         group, own, stored = self._group, self._own, self._stored.filter
         if self._action == "wait" and self._is_ordered and not self._stored.ordered:
-            _log.warning("group %s: this ordered member waits until the group has no other members", group)
+            LOG.get().warning(
+                "group %s: this ordered member waits until the group has no other members", group
+            )
         elif self._action == "wait":
-            _log.warning(
+            LOG.get().warning(
                 "group %s: this member takes no partitions while the group has the filter (%s), which its"
                 " own (%s) does not cover",
                 *(group, stored, own),
@@ -169,7 +170,7 @@ class FilterCheck:
                 f" earlier filter ({own}) would skip events. Start a member with the wider filter, or"
                 f" accept the narrower one with `allsource groups reset-filter {group}`"
             )
-            _log.error("%s", error.message)
+            LOG.get().error("%s", error.message)
             await record_failure(self._store, group, 0, error)
 
 
@@ -356,7 +357,7 @@ class Consumer(Generic[_H]):
                 try:
                     task.result()
                 except (HandlerFailed, EventsDeleted) as failure:
-                    _log.error("%s", failure.message)
+                    LOG.get().error("%s", failure.message)
                     self._failure = self._failure or failure
                     self.stop()
         if self._failure is not None and not self._worker_tasks:
@@ -375,3 +376,9 @@ class Consumer(Generic[_H]):
             await handler(events[0], context)
 
         return batch if self._options.batch else singly
+
+
+def is_releasing(consumer: Consumer[Any], partition: int) -> bool:
+    """Whether the member starts no further events of this partition."""
+    worker = consumer._held.get(0 if consumer._options.ordered else partition)
+    return worker is None or worker.is_releasing

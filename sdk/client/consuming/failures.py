@@ -7,8 +7,8 @@ partition's marks show whether it still applies (`storage.subscriptions.group_re
 from __future__ import annotations
 
 import asyncio
-import logging
 
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import HandlerFailed
@@ -18,8 +18,6 @@ from allsource.storage.model.groups import FAILED, failures_stream, mark_of_grou
 
 RECORDING_S = 5.0
 """The timeout for recording a failure."""
-
-_log = logging.getLogger("allsource.consumer")
 
 
 async def record_failure(store: ConsumerStore, group: str, partition: int, failure: AllsourceError) -> None:
@@ -39,4 +37,4 @@ async def record_failure(store: ConsumerStore, group: str, partition: int, failu
             }
             await store.append(failures_stream(group), NewEvent.json(FAILED, record))
     except (AllsourceError, TimeoutError) as error:
-        _log.warning("group %s: the failure was not recorded in the cluster: %r", group, error)
+        LOG.get().warning("group %s: the failure was not recorded in the cluster: %r", group, error)

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import logging
 from collections.abc import Iterator
 from contextlib import aclosing, suppress
 from itertools import groupby
 from operator import attrgetter
 
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import RetryAbandoned, persist, unless_given_up
@@ -37,8 +37,6 @@ from allsource.storage.subscriptions.ordered import OrderedSubscription
 
 CLAIMS_LATE_S = 3.0
 """After this time, a member logs the partitions that it has not been able to claim."""
-
-_log = logging.getLogger("allsource.consumer")
 
 
 class OrderedWorker:
@@ -69,6 +67,11 @@ class OrderedWorker:
     def behind(self) -> int:
         """The positions that were read and are not handled."""
         return sum(partition.behind for partition in self._partitions)
+
+    @property
+    def is_releasing(self) -> bool:
+        """Whether it starts no further events."""
+        return self._given_up.is_set()
 
     def give_up(self) -> None:
         """Finish the events in progress and release the partitions."""
@@ -130,7 +133,9 @@ class OrderedWorker:
     def _report_unclaimed(self) -> None:
         late = [each.source.partition for each in self._partitions if not each.is_claimed.is_set()]
         if late:
-            _log.warning("group %s: this ordered member waits for partitions %s", self._options.group, late)
+            LOG.get().warning(
+                "group %s: this ordered member waits for partitions %s", self._options.group, late
+            )
 
     async def _follow(self) -> None:
         options, partitions = self._options, self._partitions
@@ -157,7 +162,7 @@ class OrderedWorker:
         """Returns False if the rest is left to the next member."""
         if delivery.deleted:
             count = pluralize(delivery.deleted, "deleted event")
-            _log.warning("group %s: passing over %s", self._options.group, count)
+            LOG.get().warning("group %s: passing over %s", self._options.group, count)
         wanted = [event for event in delivery.events if not is_bookkeeping(event.stream, event.type)]
         size = max(self._options.batch, 1)
         for at in range(0, len(wanted), size):

@@ -17,12 +17,12 @@ between, and a member that dies before the write has not moved the group's mark 
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from functools import partial
 from itertools import takewhile
 from typing import Any
 
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import ConsumerStore
 from allsource.client.errors import PartitionLost
@@ -45,8 +45,6 @@ STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
 REWRITE_LINKS_MAX = 1000
 """The rewrite is one append, so it is skipped if there are more live links than this."""
-
-_log = logging.getLogger("allsource.consumer")
 
 
 class Parking:
@@ -204,7 +202,7 @@ class Parking:
             if page.events and following == position:
                 return deleted, page.events[0]
             if not page.deleted:
-                _log.warning("%s: no event %d in partition %d", self.links, position, self._partition)
+                LOG.get().warning("%s: no event %d in partition %d", self.links, position, self._partition)
                 break
             waiting = [parked for parked in self.by_stream.get(stream, ()) if parked >= position]
             deleted += takewhile(following.__gt__, waiting)
@@ -213,7 +211,7 @@ class Parking:
 
     async def _drop(self, stream: str, positions: list[int]) -> None:
         if positions:
-            _log.warning(
+            LOG.get().warning(
                 "%s: dropping the deleted events of %r at positions %d to %d",
                 *(self.links, stream, positions[0], positions[-1]),
             )

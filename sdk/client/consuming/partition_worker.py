@@ -18,7 +18,6 @@ If the cluster is unreachable during a release, the next member repeats whatever
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress
@@ -29,6 +28,7 @@ from allsource.client.consuming.attempts import AHEAD as AHEAD
 from allsource.client.consuming.attempts import Attempts
 from allsource.client.consuming.claim import Claim, attempt_at, attempt_ended, claim, crashes_at
 from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
@@ -58,8 +58,6 @@ from allsource.storage.subscriptions.subscription import Subscription, first_of
 MARK_EVERY_S = 0.25
 LAST_MARK_S = 2.0
 """The timeout of the final move of the mark."""
-
-_log = logging.getLogger("allsource.consumer")
 
 
 class HandledPositions:
@@ -137,6 +135,11 @@ class PartitionWorker:
         """The lag, in positions."""
         return max(0, self.newest - self.progress.position)
 
+    @property
+    def is_releasing(self) -> bool:
+        """Whether it starts no further events."""
+        return self._given_up.is_set()
+
     def give_up(self) -> None:
         """Finish the events in progress and release the partition."""
         self._given_up.set()
@@ -173,7 +176,7 @@ class PartitionWorker:
             if not isinstance(first, PartitionLost | HistoryChanged):
                 raise first from first.__cause__
             self.fenced_by = max(self.fenced_by, first.details.get("generation", 0))
-            _log.info("group %s: %s", self._options.group, first.message)
+            LOG.get().info("group %s: %s", self._options.group, first.message)
 
     async def _hold(self) -> None:
         options = self._options
@@ -306,7 +309,7 @@ class PartitionWorker:
                 self.check_history(events.history_of(source))
                 self.newest = span.newest
                 if span.deleted:
-                    _log.warning(
+                    LOG.get().warning(
                         "group %s: passing over %s at positions %d to %d of %s",
                         self._options.group,
                         pluralize(span.deleted, "deleted event"),

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.isolation import PROCESS, Isolation
-from allsource.client.unpacking import PartitionEvents, StreamEvents
+from allsource.client.unpacking import PartitionEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
-from allsource.storage.model.events import Event, Events
+from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.subscriptions.group_control import CountLag
+from allsource.storage.subscriptions.group_records import GroupReader
 from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 
-class ConsumerStore(Protocol):
+class ConsumerStore(GroupReader, Protocol):
     """The methods of `Client` that a consumer uses."""
 
     async def read_mark(self, partition: int, name: str) -> MarkState: ...
@@ -41,20 +42,6 @@ class ConsumerStore(Protocol):
     ) -> PartitionEvents: ...
 
     async def _read_notice(self, partition: int, position: int, prefix: Prefix) -> PartitionEvents: ...
-
-    async def read_stream(
-        self, stream: str, *, limit: int = 100, backward: bool = False
-    ) -> StreamEvents: ...
-
-    def stream(
-        self,
-        stream: str,
-        *,
-        from_version: int | None = None,
-        backward: bool = False,
-        types: Iterable[str] = (),
-        page: int = 1000,
-    ) -> AsyncGenerator[Event, None]: ...
 
     def subscribe(self, *, stream: str, after: str) -> Subscription: ...
 

@@ -15,17 +15,14 @@ agreed. Within that history, a claim corrects the copy from the list. In another
 
 from __future__ import annotations
 
-import logging
-
 from allsource.client.consuming.claim import Claim
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.tables import RetryingTable, replay_row
 from allsource.storage.model.events import Event
 
 _OWED, _REPLAYED, _VOID = 1, 0, -1
 """The states of an event's row. A void row counts as absent: the role of a worker may not delete rows."""
-
-_log = logging.getLogger("allsource.consumer")
 
 
 class TableParking:
@@ -75,7 +72,7 @@ class TableParking:
             if state == _REPLAYED and is_listed:
                 await self._parking.replayed(stream, position)
             elif state == _OWED and not is_listed:
-                _log.warning(
+                LOG.get().warning(
                     "group %s: parking event %d of partition %d again",
                     self._group,
                     position,

@@ -23,12 +23,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
+from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import (
     Backoff,
     BatchContext,
@@ -48,8 +48,6 @@ if TYPE_CHECKING:
 TABLE = "allsource_marks"
 STATEMENT_TIMEOUT_S = 30.0
 """How long a `PostgresTable` waits for one of its own statements."""
-
-_log = logging.getLogger("allsource.consumer")
 _T = TypeVar("_T")
 
 _LINEAGE_COLUMN = "lineage text"
@@ -193,7 +191,7 @@ class RetryingTable:
                     raise RetryAbandoned from error
                 if attempt >= self._retry.attempts:
                     raise HandlerFailed(why, partition=partition) from error
-                _log.warning("%s (attempt %d)", why, attempt)
+                LOG.get().warning("%s (attempt %d)", why, attempt)
             await pause(self._retry.wait_s(attempt), self._given_up)
             attempt += 1
 

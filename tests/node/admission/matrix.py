@@ -30,6 +30,7 @@ from allsource.cluster.protocol.requests import (
     ReadTimers,
     Request,
 )
+from allsource.node.http.groups.workers import member_name
 from allsource.storage.model.append import StreamCheck, deletion_request
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import pack_events
@@ -275,6 +276,24 @@ ROUTES = [
     Route("GET /v1/groups/{name}", "/v1/groups/billing", CONSUME_BILLING | OPS),
     Route("GET /v1/groups/{name}", "/v1/groups/-?id=other", CONSUME_ALL | OPS),
     Route("GET /v1/groups/{name}/parked", "/v1/groups/billing/parked", CONSUME_BILLING | OPS),
+    Route(
+        "POST /v1/groups/{name}/members",
+        "/v1/groups/import:1/members",
+        frozenset({"importer"}),
+        {"prefixes": ["order-"]},
+    ),
+    Route("POST /v1/groups/{name}/members", "/v1/groups/billing/members", NOBODY, {}),
+    *(
+        Route(
+            f"{method} /v1/groups/{{name}}/members/{{member}}{action}",
+            f"/v1/groups/billing/members/{member_name('n1', '0' * 12, 'biller')}{action}",
+            frozenset({"biller"}),
+        )
+        for method, action in [
+            *(("POST", f"/{name}") for name in ("fetch", "ack", "retry", "park", "heartbeat")),
+            ("DELETE", ""),
+        ]
+    ),
     Route("POST /v1/groups/{name}/pause", "/v1/groups/billing/pause", CONSUME_BILLING),
     Route("POST /v1/groups/{name}/resume", "/v1/groups/other/resume", CONSUME_ALL),
     Route("POST /v1/groups/{name}/replay", "/v1/groups/billing/replay", CONSUME_BILLING, {}),

@@ -31,13 +31,13 @@ NEVER_ANSWERED = {
 }
 """Errors that no HTTP response carries, and why. Subclasses are included, except those of `Rejected`."""
 
-IN_A_NODE = ("allsource.cluster.", "allsource.node.", "allsource.storage.")
+IN_A_NODE = ("allsource.client.errors", "allsource.cluster.", "allsource.node.", "allsource.storage.")
 
 LEFT_OUT = (
     "bad_certificates",
     "cannot_listen",
+    "client_closed",
     "connection_refused",
-    "handler_failed",
     "nonsense",
     "partition_lost",
     "too_few_descriptors",

@@ -168,17 +168,29 @@ def same(shown: Any, answered: Any) -> bool:
     return bool(shown == answered)
 
 
-def removes_events(operation: Operation) -> bool:
+def rank(operation: Operation) -> int:
+    """Removals run after the reads, and then the routes of members, whose groups append events."""
+    if "/members" in operation.route:
+        return 2
     return any(response.shape is Removed for response in operation.responses.values())
 
 
+async def member_with_a_batch(http: aiohttp.ClientSession, operation: Operation) -> str:
+    """The path of a member of a new group that has fetched its first batch."""
+    path = f"/groups/{operation.name}/members"
+    await http.post("/v1/streams/order-2/events", json={"events": [{"type": "T", "data": 1}]})
+    path += "/" + (await (await http.post(f"/v1{path}", json={})).json())["member"]
+    while not (await (await http.post(f"/v1{path}/fetch")).json())["batch"]:
+        pass
+    return path
+
+
 async def test_the_examples_match_real_responses(node: str) -> None:
-    """The examples run in the order of the routes, because later ones read what earlier ones append.
-    Removals run last."""
+    """The examples run in the order of the routes, because later ones read what earlier ones append."""
     compared = 0
     async with aiohttp.ClientSession(node) as http:
         told = await (await http.get("/v1/openapi.json")).json()
-        for route, operation in sorted(OPERATIONS.items(), key=lambda item: removes_events(item[1])):
+        for route, operation in sorted(OPERATIONS.items(), key=lambda item: rank(item[1])):
             if operation.is_signed or any(
                 isinstance(one.shape, str) for one in operation.responses.values()
             ):
@@ -189,8 +201,13 @@ async def test_the_examples_match_real_responses(node: str) -> None:
                 assert (
                     await http.post("/v1/streams/%24group%2Fbilling/events", json=created)
                 ).status == 201
-            answer = await http.request(method, url_of(route, operation), json=operation.example)
+            url = url_of(route, operation)
+            if "{member}" in path:
+                url = re.sub(r"/groups/.*/members/[^/?]+", await member_with_a_batch(http, operation), url)
+            answer = await http.request(method, url, json=operation.example)
             status, body = answer.status, await answer.json()
+            if path.endswith("/members"):
+                await http.delete(f"/v1/groups/billing/members/{body['member']}")
             assert status in operation.responses, (route, body)
             content = told["paths"][path][method.lower()]["responses"][str(status)]["content"]
             schema = content["application/json"]["schema"]

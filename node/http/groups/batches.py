@@ -1,0 +1,232 @@
+"""Turns the handler calls of a member into batches that its worker fetches and settles.
+
+A call has the events of one partition, or of several in an ordered group. It waits here until the worker
+has settled it, so the member's own rules decide on order, positions, retries and dead letters. A member
+makes one call at a time for each partition, and a batch joins the waiting calls to save round trips.
+
+One batch is out at a time, and a fetch repeats it until it is settled. A lost response therefore needs no
+timer, and a worker never has two batches with events of one stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, TypeAlias
+
+from allsource.client.consuming.attempts import LastAttempt
+from allsource.client.consuming.options import BatchContext, Context, ReplayContext
+from allsource.client.consuming.prefetch import size_of
+from allsource.client.consuming.retry import RetryAbandoned
+from allsource.node.http.errors import BatchLost
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event
+
+Outcome: TypeAlias = Literal["ack", "retry", "park"]
+
+JOINED_BYTES_MAX = 1 << 20
+"""A batch of this size takes no further call."""
+
+
+class WorkerError(Exception):
+    """A failure that the worker has reported."""
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+class _WorkersLastAttempt(WorkerError, LastAttempt):
+    """Such a failure, after which the event is parked or stops the member."""
+
+
+@dataclass
+class _Reports:
+    """What the worker has reported about single events under one claim of a partition. The member knows
+    only whole calls, and repeats them."""
+
+    generation: int
+    handled: int = 0
+    """The position up to which events are not delivered again."""
+    failures: dict[int, int] = field(default_factory=dict)
+    """By position."""
+    last_attempts: dict[int, LastAttempt] = field(default_factory=dict)
+    """By position, for the events that are not delivered again because they failed."""
+
+
+@dataclass(eq=False)
+class _Call:
+    """A handler call that waits for the worker."""
+
+    events: list[Event]
+    reports: dict[int, _Reports]
+    """By partition."""
+    attempt: int
+    is_replay: bool
+    is_alone: bool
+    """Whether it needs a batch of its own, because it may be the cause of a failure."""
+    result: asyncio.Future[None]
+    """It is cancelled when the member loses the partition."""
+
+
+class Batch(NamedTuple):
+    """The calls that the worker is handling."""
+
+    number: int
+    calls: list[_Call]
+
+    @property
+    def events(self) -> list[Event]:
+        return [event for call in self.calls for event in call.events]
+
+    @property
+    def attempt(self) -> int:
+        return self.calls[0].attempt
+
+    @property
+    def generations(self) -> dict[int, int]:
+        """By partition."""
+        return {number: each.generation for call in self.calls for number, each in call.reports.items()}
+
+
+class Batches:
+    """The calls of one member. A batch has at most `size` events, and an event `attempts` attempts.
+    `arrived` is called for each new call."""
+
+    def __init__(self, size: int, attempts: int, arrived: Callable[[], None]) -> None:
+        self._size, self._attempts, self._arrived = size, attempts, arrived
+        self._waiting: deque[_Call] = deque()
+        self._reports: dict[int, _Reports] = {}
+        self._current: Batch | None = None
+        self._count = 0
+        self._settled: tuple[int, Outcome] | None = None
+
+    @property
+    def is_out(self) -> bool:
+        """Whether the worker has a batch that it has not settled."""
+        return self._current is not None
+
+    async def handle(self, events: list[Event], context: Context) -> None:
+        """The member's handler."""
+        is_replay, attempt = isinstance(context, ReplayContext), context.attempt
+        parts = context.parts if isinstance(context, BatchContext) else [context]
+        if is_replay:  # its event is before `handled`, and gets new attempts
+            reports = {context.partition: _Reports(context.generation)}
+        else:
+            reports = {part.partition: self._reports_of(part) for part in parts}
+        events = [event for event in events if event.position > reports[event.partition].handled]
+        if not events:
+            return
+        for event in events:
+            of_partition = reports[event.partition]
+            if (error := of_partition.last_attempts.get(event.position)) is not None:
+                raise error.with_traceback(None)
+            attempt = max(attempt, of_partition.failures.get(event.position, 0) + 1)
+        result = asyncio.get_running_loop().create_future()
+        self._waiting.append(_Call(events, reports, attempt, is_replay, attempt > 1, result))
+        self._arrived()
+        await result
+
+    def _reports_of(self, context: Context) -> _Reports:
+        reports = self._reports.get(context.partition)
+        if reports is None or reports.generation != context.generation:
+            reports = self._reports[context.partition] = _Reports(context.generation)
+        return reports
+
+    def fetch(self) -> Batch | None:
+        """The batch that is out, or else a new one; None if no call waits."""
+        self._drop_if_lost()
+        if self._current is not None:
+            return self._current
+        self._waiting = waiting = deque(call for call in self._waiting if not call.result.done())
+        calls: list[_Call] = []
+        count = size = 0
+        while waiting and size < JOINED_BYTES_MAX:
+            count += len(waiting[0].events)
+            if calls and (calls[0].is_alone or waiting[0].is_alone or count > self._size):
+                break
+            calls.append(waiting.popleft())
+            size += sum(map(size_of, calls[-1].events))
+        if calls:
+            self._count += 1
+            self._current = Batch(self._count, calls)
+        return self._current
+
+    def current(self, number: int) -> Batch:
+        """The batch that is out. Raises `BatchLost` unless it has this number and all its partitions."""
+        self._drop_if_lost()
+        if self._current is None or self._current.number != number:
+            raise BatchLost(
+                f"batch {number} is not this member's current one: it was settled, or the member has lost"
+                " one of its partitions. Stop working on it, and fetch again"
+            )
+        return self._current
+
+    def _drop_if_lost(self) -> None:
+        if self._current is not None and any(call.result.done() for call in self._current.calls):
+            self.take_back()
+
+    def take_back(self) -> None:
+        """Let the calls of the batch that is out wait again."""
+        if self._current is not None:
+            self._waiting.extendleft(reversed(self._current.calls))
+            self._current = None
+
+    def settle(self, number: int, outcome: Outcome, index: int | None = None, reason: str = "") -> None:
+        """End the calls of a batch. With `index`, only that event has failed, and the events before it are
+        handled. Raises `BatchLost` and `InvalidRequest`, and then changes nothing."""
+        if self._settled == (number, outcome):
+            return
+        calls = self.current(number).calls
+        events = [(call, event) for call in calls for event in call.events]
+        if index is not None and index >= len(events):
+            raise InvalidRequest(f"index {index} is out of range: 0 to {len(events) - 1}")
+        if outcome == "ack":
+            handled, failed = events, []
+        elif index is not None:
+            handled, failed = events[:index], [events[index]]
+        else:
+            handled, failed = [], events if outcome == "park" or len(events) == 1 else []
+        for call, event in handled:
+            call.reports[event.partition].handled = event.position
+            if event is call.events[-1]:
+                call.result.set_result(None)
+        for call, event in failed:
+            error = self._count_failure(call, event, reason, parks=outcome == "park")
+            if not call.result.done():
+                call.result.set_exception(error)
+        if not handled and not failed:
+            self._fail_whole(calls, reason)
+        self.take_back()
+        self._settled = number, outcome
+        self._forget_handled()
+
+    def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> WorkerError:
+        reports = call.reports[event.partition]
+        count = reports.failures[event.position] = reports.failures.get(event.position, 0) + 1
+        if not parks and count < self._attempts:
+            return WorkerError(reason)
+        error = reports.last_attempts[event.position] = _WorkersLastAttempt(reason, count, parks=parks)
+        return error
+
+    def _fail_whole(self, calls: list[_Call], reason: str) -> None:
+        """Nobody knows which event has failed. Joined calls are separated, and use up no attempt."""
+        for call in calls:
+            call.is_alone = True
+        if len(calls) == 1:
+            calls[0].result.set_exception(WorkerError(reason))
+
+    def _forget_handled(self) -> None:
+        for reports in self._reports.values():
+            for position in [each for each in reports.failures if each <= reports.handled]:
+                del reports.failures[position]
+                reports.last_attempts.pop(position, None)
+
+    def abandon(self, is_releasing: Callable[[int], bool], *, also_replays: bool = False) -> None:
+        """Leave to the next member the waiting calls of the partitions that are being released. A replay is
+        not requested again, so it is worth waiting for."""
+        for call in self._waiting:
+            is_wanted = call.is_replay and not also_replays
+            if not (is_wanted or call.result.done()) and any(map(is_releasing, call.reports)):
+                call.result.set_exception(RetryAbandoned())

@@ -1,0 +1,152 @@
+"""A member of a consumer group that this node runs for an HTTP worker.
+
+It is the Python client's `Consumer` with the worker's grants, so it claims, fences, retries and parks as
+that one does. It lives while the worker renews its lease. A lease that runs out during a batch ends the
+member as a crash would: it stores nothing more, so its successor finds the unfinished attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from allsource.client.consuming.consumer import Consumer, is_releasing
+from allsource.client.consuming.isolation import Isolation
+from allsource.client.consuming.log import LOG
+from allsource.client.consuming.options import Options
+from allsource.client.consuming.retry import pause
+from allsource.client.consuming.store import Access
+from allsource.node.consumer_groups.coordinator import SESSION_US
+from allsource.node.http.errors import MemberGone
+from allsource.node.http.groups.batches import Batch, Batches
+from allsource.node.http.groups.store import MemberStore
+from allsource.storage.model.errors import Unavailable
+
+POLL_S = 0.2
+"""How often a member checks its lease and its partitions, and a fetch its connection."""
+STOPPING_S = 3.0
+"""How long a member that leaves may take to store its positions."""
+SESSION_S = SESSION_US / 1e6
+"""A member that has not reached its coordinator for this long ends, so that its worker tries another node.
+The other members have its partitions by then."""
+WARNINGS_MAX = 100
+
+
+class _Warnings(logging.Handler):
+    """Keeps a member's newest warnings for its worker."""
+
+    def __init__(self, arrived: Callable[[], None]) -> None:
+        super().__init__(logging.WARNING)
+        self._arrived = arrived
+        self._texts: deque[str] = deque(maxlen=WARNINGS_MAX)
+        self.count = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._texts.append(record.getMessage())
+        self.count += 1
+        self._arrived()
+
+    def take(self) -> list[str]:
+        texts, dropped = list(self._texts), self.count - len(self._texts)
+        self._texts.clear()
+        self.count = 0
+        return [f"{dropped} earlier warnings were dropped", *texts] if dropped else texts
+
+
+class HostedMember:
+    """Starts at once. `task` is done when the member has left its group and takes no more requests."""
+
+    def __init__(self, name: str, store: MemberStore, options: Options, lease_ms: int) -> None:
+        self.name, self.group, self.lease_ms = name, options.group, lease_ms
+        self._store, self._admission = store, store.admission
+        self._changed = asyncio.Event()
+        self._ending = asyncio.Event()
+        self.batches = Batches(options.batch, options.retry.attempts, self._changed.set)
+        self.warnings = _Warnings(self._changed.set)
+        access = Access(store, store.feed, store.beat, store.count_lag, Isolation())
+        self._consumer = Consumer(access, options, self.batches.handle)
+        self._consumer.member = name
+        self._now = asyncio.get_running_loop().time
+        self.renew()
+        self._work = asyncio.create_task(self._consume())
+        self._work.add_done_callback(lambda _: self._changed.set())
+        self.task = asyncio.create_task(self._supervise())
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether it takes no more requests."""
+        return self._ending.is_set()
+
+    def renew(self) -> None:
+        """Start the lease again."""
+        self._expires = self._now() + self.lease_ms / 1000
+
+    async def fetch(self, wait_s: float, is_connected: Callable[[], bool]) -> Batch | None:
+        """Wait for a batch or a warning, as long as the worker is connected. Raises the error that has
+        ended the member, or `MemberGone`."""
+        end = self._now() + wait_s
+        while is_connected():
+            self._changed.clear()
+            self._check_running()
+            self.renew()
+            self._abandon_released()
+            batch = self.batches.fetch()
+            if batch is not None or self.warnings.count or self._now() >= end:
+                return batch
+            await pause(min(POLL_S, end - self._now()), self._changed)
+        return None
+
+    def _check_running(self) -> None:
+        if self._work.done() and not self.is_ending:
+            self.leave()
+            error = self._work.exception()
+            if error is not None and not isinstance(error, Unavailable):  # else this node is stopping
+                raise error
+        if self.is_ending:
+            raise MemberGone(f"member {self.name} has ended; join the group again")
+
+    def leave(self) -> None:
+        """Store the positions, and leave the group."""
+        self._ending.set()
+        self._changed.set()
+
+    def kill(self, *, is_silent: bool = False) -> None:
+        """End without storing anything more. With `is_silent`, the coordinator is not told either."""
+        self._admission.is_closed, self._admission.passes_heartbeats = True, not is_silent
+        self.leave()
+
+    async def _consume(self) -> None:
+        log = logging.Logger(self.name)  # not registered, so it is freed with the member
+        log.addHandler(self.warnings)
+        LOG.set(log)
+        await self._consumer.run()
+
+    def _abandon_released(self) -> None:
+        self.batches.abandon(partial(is_releasing, self._consumer))
+
+    async def _supervise(self) -> None:
+        try:
+            while not self.is_ending:
+                self._abandon_released()
+                await pause(POLL_S, self._ending)
+                if self._now() >= self._expires:
+                    (self.kill if self.batches.is_out else self.leave)()
+                elif self._now() - self._store.coordinator_heard > SESSION_S and not self._work.done():
+                    self.leave()
+            await self._stop_consumer()
+        finally:
+            self._admission.is_closed = True
+            self._work.cancel()
+            await asyncio.gather(self._work, return_exceptions=True)
+            self._store.feed.close()
+
+    async def _stop_consumer(self) -> None:
+        self._consumer.stop()
+        self.batches.take_back()
+        end = self._now() + STOPPING_S
+        while not (self._admission.is_closed or self._work.done()) and self._now() < end:
+            self.batches.abandon(lambda partition: True, also_replays=True)
+            await asyncio.wait([self._work], timeout=POLL_S / 4)

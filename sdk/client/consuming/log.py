@@ -1,0 +1,12 @@
+"""Where a member reports what it skips, waits for and retries."""
+
+from __future__ import annotations
+
+import logging
+from contextvars import ContextVar
+
+_PROCESS = logging.getLogger("allsource.consumer")
+
+LOG: ContextVar[logging.Logger] = ContextVar("LOG", default=_PROCESS)
+"""The logger of the member that the current task belongs to. A node that runs a member for an HTTP worker
+sets its own, because that worker must learn of the warnings."""

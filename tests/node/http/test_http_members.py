@@ -1,0 +1,482 @@
+"""Workers that are members of a consumer group over HTTP, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import asynccontextmanager
+
+import aiohttp
+import msgpack
+import pytest
+
+from allsource.client import (
+    AccessDenied,
+    AllsourceError,
+    EventsDeleted,
+    HandlerFailed,
+    InvalidRequest,
+    NewEvent,
+    Overloaded,
+)
+from allsource.client.consuming import consumer, partition_worker
+from allsource.node.consumer_groups import coordinator
+from allsource.node.http.errors import BatchLost, MemberGone
+from allsource.node.http.groups import member as hosted
+from allsource.node.http.groups import workers
+from allsource.testing.node import MemoryNode
+from tests.node.users import grant, listed, token_of, write_users
+from tests.support.http_workers import HttpWorker, call
+from tests.support.nodes import _quiet, running  # noqa: F401  # a fixture
+
+PARTITIONS = 4
+DEADLINE_S = 60
+STREAMS = ["s-0", "s-4", "s-5"]
+"""Each is in another partition, and none in that of `s-first`."""
+GRANTS = [grant("consume", groups="g"), grant("read", streams="s*")]
+
+
+@pytest.fixture(autouse=True)
+def _short_timers(monkeypatch):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.05)
+    monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 0.01)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
+    monkeypatch.setattr(hosted, "POLL_S", 0.02)
+
+
+@pytest.fixture
+def users(tmp_path):
+    limited = listed("limited", GRANTS) | {"limits": {"connections": 2}}
+    return write_users(tmp_path / "users.yaml", listed("ada", GRANTS), listed("bob", GRANTS), limited)
+
+
+@pytest.fixture
+def node(users):
+    with MemoryNode(partitions=PARTITIONS, users_file=users) as node:
+        yield node
+
+
+@pytest.fixture
+async def client(node):
+    async with node.client(timeout_s=DEADLINE_S) as client:
+        yield client
+
+
+def session(node, user):
+    return aiohttp.ClientSession(node.http, headers={"Authorization": f"Bearer {token_of(user).text}"})
+
+
+@pytest.fixture
+async def http(node):
+    async with session(node, "ada") as http:
+        yield http
+
+
+class Member:
+    def __init__(self, http, name):
+        self.http, self.name = http, name
+        self.path = f"/v1/groups/g/members/{name}"
+        self.warnings = []
+
+    async def fetch(self, wait="60s"):
+        fetched = await call(self.http, "POST", f"{self.path}/fetch", wait=wait)
+        self.warnings += fetched["warnings"]
+        return fetched
+
+    async def next(self):
+        async with asyncio.timeout(DEADLINE_S):
+            while not (fetched := await self.fetch())["batch"]:
+                pass
+        return fetched
+
+    async def send(self, action, fetched, **body):
+        return await call(self.http, "POST", f"{self.path}/{action}", {"batch": fetched["batch"], **body})
+
+    async def take(self, count):
+        """Acknowledge this many events, and return their data."""
+        taken = []
+        while len(taken) < count:
+            await self.send("ack", fetched := await self.next())
+            taken += data_of(fetched)
+        return taken
+
+    async def leave(self):
+        return await call(self.http, "DELETE", self.path)
+
+
+async def join(http, **options):
+    body = {"prefixes": ["s"], "backoff_ms": 1, "lease_ms": 600_000, **options}
+    return Member(http, (await call(http, "POST", "/v1/groups/g/members", body))["member"])
+
+
+def data_of(fetched):
+    return [event["data"] for event in fetched["events"]]
+
+
+async def fill(client, stream, *values, kind="T"):
+    return await client.append(stream, [NewEvent.json(kind, value) for value in values])
+
+
+async def until(condition):
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            if result := await condition():
+                return result
+            await asyncio.sleep(0.01)
+
+
+async def until_parked(client, count):
+    async def parked():
+        found = await client.group("g").parked()
+        return len(found) == count and (found or True)
+
+    return await until(parked)
+
+
+async def until_members(client, count):
+    async def has_them():
+        return len((await client.group("g").state()).members) == count
+
+    await until(has_them)
+
+
+async def joined_batch(member, client, streams):
+    """A batch with the first event of each stream. It takes some attempts until all calls wait together."""
+    for attempt in range(1000):
+        first = await fill(client, "s-first", "first")
+        blocking = await member.next()
+        results = [await fill(client, stream, stream) for stream in streams]
+        assert len({result.partition for result in (first, *results)}) == len(streams) + 1
+        await asyncio.sleep(0.02 * attempt)
+        await member.send("ack", blocking)
+        if len((fetched := await member.next())["events"]) == len(streams):
+            return fetched
+        await member.take(len(streams))
+    raise AssertionError("no calls were joined")
+
+
+# -- batches
+
+
+async def test_a_worker_gets_the_events_of_its_filter_and_the_group_keeps_its_position(client, http):
+    await fill(client, "s-1", 1, 2**64, 3)
+    await fill(client, "s-1", "other", kind="Other")
+    await fill(client, "t-1", "hidden")
+    member = await join(http, types=["T"], batch=2)
+    first = await member.next()
+    assert (data_of(first), first["attempt"]) == ([1, 2**64], 1)
+    assert await member.fetch() == first
+    for _ in range(2):
+        assert await member.send("ack", first) == {"member": member.name, "lease_ms": 600_000}
+    with pytest.raises(BatchLost):
+        await member.send("park", first)
+    assert data_of(await member.next()) == [3]
+    state = await client.group("g").state()
+    assert (list(state.members), state.filter.types) == ([member.name], ("T",))
+    assert (await member.leave())["lease_ms"] == 0
+    with pytest.raises(MemberGone):
+        await member.fetch()
+    assert await (await join(http, types=["T"])).take(1) == [3]
+
+
+async def test_a_fetch_waits_for_new_events(client, http):
+    await fill(client, "s-1", "old")
+    member = await join(http, **{"from": "end"})
+
+    async def has_started():
+        return not (await client.group("g").state()).lag
+
+    await until_members(client, 1)
+    await until(has_started)
+    assert await member.fetch("1ms") == {
+        "batch": None,
+        "attempt": 0,
+        "claims": [],
+        "warnings": [],
+        "events": [],
+    }
+    waiting = asyncio.create_task(member.next())
+    appended = await fill(client, "s-1", "new")
+    assert data_of(await waiting) == ["new"]
+    async with http.post(f"{member.path}/fetch", headers={"Accept": "application/msgpack"}) as response:
+        assert msgpack.unpackb(await response.read())["events"][0]["data"] == b'"new"'
+        assert int(response.headers["X-Allsource-Clock"]) == appended.timestamp_us
+
+
+async def test_a_failed_event_gets_its_attempts_and_is_parked_with_its_stream(client, http):
+    await fill(client, "s-1", "before", "a secret value", "after")
+    member = await join(http, attempts=3, poison="park")
+    await member.send("retry", await member.next(), index=1)
+    for attempt in (2, 3):
+        fetched = await member.next()
+        assert (data_of(fetched), fetched["attempt"]) == (["a secret value", "after"], attempt)
+        await member.send("retry", fetched, index=0, error="cannot bill a secret value")
+    failed, later = await until_parked(client, 2)
+    assert (failed.version, failed.attempts, failed.error) == (2, 3, "cannot bill [event data]")
+    assert (later.version, later.attempts) == (3, 0)
+    await client.group("g").replay()
+    assert await member.take(2) == ["a secret value", "after"]
+    await until_parked(client, 0)
+
+
+@pytest.mark.parametrize(("body", "versions"), [({"index": 1}, [2, 3]), ({}, [1, 2, 3])])
+async def test_park_needs_no_attempts_and_no_option(client, http, body, versions):
+    await fill(client, "s-1", 1, 2, 3)
+    member = await join(http)
+    await member.send("park", await member.next(), **body)
+    parked = await until_parked(client, len(versions))
+    assert ([one.version for one in parked], parked[0].attempts) == (versions, 1)
+    await client.group("g").replay()
+    await member.send("park", await member.next())
+    await fill(client, "s-other", "next")
+    assert await member.take(1) == ["next"]
+    assert len(await client.group("g").parked()) == len(versions)
+
+
+async def test_the_last_attempt_stops_the_member_by_default(client, http):
+    await fill(client, "s-1", 1, 2)
+    member = await join(http, attempts=1)
+    await member.send("retry", await member.next(), index=1, error="no")
+    with pytest.raises(HandlerFailed) as failed:
+        await member.next()
+    assert (failed.value.details["stream"], failed.value.details["version"]) == ("s-1", 2)
+    assert "no" in (await client.group("g").state()).last_error
+    assert data_of(await (await join(http)).next())[-1] == 2
+
+
+async def test_a_batch_that_fails_as_a_whole_parks_only_the_event_that_fails_alone(client, http):
+    member = await join(http, attempts=1, poison="park")
+    fetched, handled = await joined_batch(member, client, STREAMS), []
+    await member.send("retry", fetched)
+    for _ in STREAMS:
+        [value] = data_of(fetched := await member.next())
+        await member.send("retry" if value == STREAMS[0] else "ack", fetched)
+        handled.append(value)
+    assert sorted(handled) == sorted(STREAMS)
+    assert [one.stream for one in await until_parked(client, 1)] == STREAMS[:1]
+
+
+async def test_an_index_divides_a_batch_of_several_partitions(client, http):
+    member = await join(http)
+    fetched = await joined_batch(member, client, STREAMS)
+    _, failed, unhandled = data_of(fetched)
+    with pytest.raises(InvalidRequest):
+        await member.send("park", fetched, index=3)
+    await member.send("park", fetched, index=1)
+    assert await member.take(1) == [unhandled]
+    assert [one.stream for one in await until_parked(client, 1)] == [failed]
+
+
+# -- members
+
+
+async def test_a_member_whose_position_was_reset_is_fenced(client, http):
+    await fill(client, "s-1", 1)
+    member = await join(http)
+    old = await member.next()
+    await client.group("g").reset("beginning")
+
+    async def is_fenced():
+        try:
+            await member.send("heartbeat", old)
+        except BatchLost:
+            return True
+
+    await until(is_fenced)
+    with pytest.raises(BatchLost):
+        await member.send("ack", old)
+    new = await member.next()
+    assert data_of(new) == [1]
+    assert new["claims"][0]["generation"] > old["claims"][0]["generation"]
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+async def test_the_successor_of_a_silent_worker_gets_its_batch(client, http, is_replaced):
+    await fill(client, "s-1", 1, 2)
+    silent = await join(http, lease_ms=600_000 if is_replaced else 1000)
+    old = await silent.next()
+    successor = await join(http, **({"replaces": silent.name} if is_replaced else {}))
+    new = await successor.next()
+    assert data_of(new) == ([1, 2] if is_replaced else [1])  # after a crash, each suspect runs alone
+    assert new["claims"][0]["generation"] > old["claims"][0]["generation"]
+    with pytest.raises(MemberGone):
+        await silent.send("ack", old)
+
+
+async def test_a_fetch_whose_worker_has_gone_does_not_keep_the_member(client, http):
+    member = await join(http, lease_ms=1000)
+    waiting = asyncio.create_task(member.fetch())
+    await until_members(client, 1)
+    waiting.cancel()
+    async with asyncio.timeout(45):  # before the fetch would end
+        await until_members(client, 0)
+
+
+async def test_a_pause_withdraws_the_events_that_were_not_fetched(client, http):
+    member = await join(http)
+    await fill(client, "s-1", 1)
+    await until_members(client, 1)
+    await client.group("g").pause()
+    await until_members(client, 0)
+    assert (await member.fetch("1ms"))["events"] == []
+    await client.group("g").resume()
+    assert await member.take(1) == [1]
+
+
+async def test_an_ordered_group_delivers_causes_first(client, http):
+    for number in range(40):
+        await fill(client, f"s-{number % 7}", number)
+    member = await join(http, ordered=True, batch=16)
+    fetched = await member.next()
+    await member.send("retry", fetched, index=len(fetched["events"]) // 2)
+    handled = data_of(fetched)[: len(fetched["events"]) // 2]
+    assert handled + await member.take(40 - len(handled)) == [*range(40)]
+    with pytest.raises(InvalidRequest) as refused:
+        await (await join(http)).next()
+    assert refused.value.details["reason"] == "order_conflict"
+
+
+async def test_a_member_with_a_narrower_filter_is_told_that_it_waits(client, http):
+    await join(http)
+    await until_members(client, 1)
+    await fill(client, "s-1", 1)
+    narrow = await join(http, types=["T"])
+    assert (await narrow.fetch())["events"] == []
+    assert "takes no partitions" in narrow.warnings[0]
+
+
+async def test_deleted_events_are_reported(client, http):
+    await fill(client, "s-1", 1, 2, 3)
+    await client.truncate("s-1", 3)
+    with pytest.raises(EventsDeleted):
+        await (await join(http, on_deleted="raise")).next()
+    member = await join(http, notices=True)
+    assert (await member.take(2))[0] == 3
+    assert any("2 deleted events" in warning for warning in member.warnings)
+
+
+# -- grants and limits
+
+
+async def test_a_member_has_the_grants_of_its_user_and_belongs_to_that_user(node, client, http, users):
+    with pytest.raises(AccessDenied):
+        await join(http, prefixes=[])
+    await fill(client, "s-1", 1)
+    member = await join(http)
+    await member.take(1)
+    async with session(node, "bob") as other:
+        with pytest.raises(AccessDenied):
+            await Member(other, member.name).fetch()
+        with pytest.raises(AccessDenied):
+            await join(other, replaces=member.name)
+    waiting = asyncio.create_task(member.fetch())
+    write_users(users, listed("bob", GRANTS))
+    with pytest.raises(AllsourceError) as ended:
+        await waiting
+    assert ended.value.code in ("member_gone", "unauthorized")
+    async with aiohttp.ClientSession(
+        node.http, headers={"Authorization": f"Bearer {node.secret}"}
+    ) as anybody:
+        with pytest.raises(MemberGone):
+            await Member(anybody, member.name).fetch()
+
+
+async def test_members_count_against_the_limits_of_the_user_and_the_node(node, http, monkeypatch):
+    monkeypatch.setattr(workers, "MEMBERS_MAX", 2)
+    async with session(node, "limited") as limited:
+        member = await join(limited)
+        with pytest.raises(Overloaded):
+            await join(limited)
+        await member.leave()
+        await join(limited)
+    await join(http)
+    with pytest.raises(Overloaded):
+        await join(http)
+
+
+async def test_invalid_options_are_rejected(client, http):
+    for options in (
+        *({"batch": 0}, {"lease_ms": 999}, {"poison": "drop"}, {"from": "yesterday"}, {"from": ""}),
+        *({"types": [""]}, {"prefix": "s"}, {"replaces": "n1"}, {"prefixes": "s"}),
+    ):
+        with pytest.raises(InvalidRequest):
+            await join(http, **options)
+    assert not (await client.group("g").state()).members
+
+
+# -- several nodes
+
+
+def url_of(nodes, node_id):
+    return f"http://127.0.0.1:{nodes.settings.node(node_id).http_port}"
+
+
+@asynccontextmanager
+async def working(*members):
+    tasks = [asyncio.create_task(member.run()) for member in members]
+    try:
+        yield
+    finally:
+        for member in members:
+            member.stop()
+        await asyncio.gather(*tasks)
+
+
+@pytest.mark.long
+async def test_http_and_python_members_share_a_group_while_a_node_stops(tmp_path):
+    seen, by = defaultdict(list), set()
+
+    def handler(name):
+        async def handle(event, context):
+            seen[event.stream].append(event.version)
+            by.add(name)
+
+        return handle
+
+    async with running(tmp_path, 3) as nodes, nodes.client() as client:
+        urls = [url_of(nodes, node_id) for node_id in nodes.running]
+        remote = HttpWorker(lambda: urls, "g", handler("http"), prefixes=["s"])
+
+        async def handle_all(version):
+            await asyncio.gather(*[fill(client, f"s-{number}", version) for number in range(40)])
+
+            async def is_handled():
+                return len(seen) == 40 and all(version in versions for versions in seen.values())
+
+            await until(is_handled)
+
+        async with working(remote, client.consumer("g", prefix="s")(handler("python"))):
+            await until_members(client, 2)
+            await handle_all(1)
+            assert by == {"http", "python"}
+            first = remote.member
+            await nodes.stop(first.partition("-")[0])
+            await handle_all(2)
+            assert remote.member != first
+    assert all(versions[0] == 1 and versions[-1] == 2 for versions in seen.values())
+
+
+@pytest.mark.long
+async def test_a_node_that_is_cut_off_sends_its_workers_away(tmp_path, monkeypatch):
+    monkeypatch.setattr(hosted, "SESSION_S", 2)
+    monkeypatch.setattr(hosted, "STOPPING_S", 0.1)
+    async with running(tmp_path, 3) as nodes, aiohttp.ClientSession(url_of(nodes, "n1")) as http:
+        member = await join(http)
+        await nodes.stop("n2", "n3")
+        with pytest.raises(MemberGone):
+            await member.next()
+        async with http.post("/v1/groups/g/members?timeout=200ms", json={}) as response:
+            assert response.status == 503
+
+
+@pytest.mark.long
+async def test_a_node_that_stops_gracefully_stores_the_positions_of_its_members(tmp_path, monkeypatch):
+    monkeypatch.setattr(partition_worker, "MARK_EVERY_S", 3600)
+    async with running(tmp_path, 3) as nodes, nodes.client() as client:
+        await fill(client, "s-1", 1, 2, 3)
+        async with aiohttp.ClientSession(url_of(nodes, "n1")) as http:
+            assert await (await join(http, batch=1)).take(1) == [1]
+        await nodes.running["n1"].leave(DEADLINE_S)
+        await nodes.stop("n1")
+        async with aiohttp.ClientSession(url_of(nodes, "n2")) as http:
+            assert data_of(await (await join(http)).next()) == [2, 3]
