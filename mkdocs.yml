@@ -45,6 +45,7 @@ nav:
       - Tracing: guides/tracing.md
       - The eventsourcing library: guides/eventsourcing-library.md
       - CloudEvents: guides/cloudevents.md
+      - Go and other generated clients: guides/go.md
   - Operating:
       - Deploy: operating/deploy.md
       - systemd: operating/systemd.md

@@ -244,10 +244,16 @@ export interface components {
          */
         Append: {
             streams?: components["schemas"]["StreamAppend"][];
-            /** @description The number of the newest event of the streams' common `{tag}`, 0 for none; else `wrong_expected_tag`. */
+            /**
+             * Format: int64
+             * @description The number of the newest event of the streams' common `{tag}`, 0 for none; else `wrong_expected_tag`.
+             */
             expected_tag?: number | null;
             marks?: components["schemas"]["MarkMove"][];
-            /** @description The partition of the marks. Required if there are no streams. */
+            /**
+             * Format: int64
+             * @description The partition of the marks. Required if there are no streams.
+             */
             partition?: number | null;
             fail_if?: components["schemas"]["Condition"];
         };
@@ -275,9 +281,14 @@ export interface components {
          *         events, `streams` is empty and `last_position` is `first_position` - 1.
          */
         Appended: {
+            /** Format: int64 */
             first_position: number;
+            /** Format: int64 */
             last_position: number;
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
             streams: components["schemas"]["AppendedPart"][];
             /** @description An opaque consistency token. A read with it sees this append on any node. */
@@ -288,9 +299,15 @@ export interface components {
          * @description What an append added to one stream.
          */
         AppendedPart: {
-            /** @description Counts from 1 in its stream, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its stream, without gaps.
+             */
             first_version: number;
-            /** @description Counts from 1 in its stream, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its stream, without gaps.
+             */
             last_version: number;
             stream: string;
         };
@@ -300,11 +317,18 @@ export interface components {
          *         timers, both versions are 0 and `last_position` is `first_position` - 1.
          */
         AppendedToStream: {
+            /** Format: int64 */
             first_position: number;
+            /** Format: int64 */
             first_version: number;
+            /** Format: int64 */
             last_position: number;
+            /** Format: int64 */
             last_version: number;
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
             stream: string;
             /** @description An opaque consistency token. A read with it sees this append on any node. */
@@ -317,7 +341,10 @@ export interface components {
          */
         Condition: {
             query: components["schemas"]["Match"][];
-            /** @description The `last_number` of the read on which the decision was based. Without it, any match fails. */
+            /**
+             * Format: int64
+             * @description The `last_number` of the read on which the decision was based. Without it, any match fails.
+             */
             after?: number | null;
         };
         /**
@@ -359,6 +386,8 @@ export interface components {
             error: "invalid" | "malformed_request";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error401
@@ -374,6 +403,8 @@ export interface components {
             error: "unauthorized";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error403
@@ -389,6 +420,8 @@ export interface components {
             error: "access_denied" | "cross_site" | "host_refused" | "not_signed";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error404
@@ -404,6 +437,8 @@ export interface components {
             error: "not_found";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error406
@@ -419,6 +454,8 @@ export interface components {
             error: "not_acceptable";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error409
@@ -434,6 +471,17 @@ export interface components {
             error: "checkpoint_exists" | "condition_failed" | "event_id_conflict" | "history_changed" | "map_changed" | "mark_refused" | "timer_fired" | "timestamp_ahead" | "too_many_checkpoints" | "upgrade_required" | "wrong_expected_tag" | "wrong_expected_version";
             /** @description What happened, and what to do. */
             message: string;
+            stream?: string;
+            tag?: string;
+            /** @description The version or tag number in the request. */
+            expected?: ("any" | "no_stream" | "exists") | number;
+            /**
+             * Format: int64
+             * @description The stream's version or the tag's newest number; 0 for none.
+             */
+            actual?: number;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error410
@@ -449,6 +497,8 @@ export interface components {
             error: "stream_deleted";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error412
@@ -464,6 +514,8 @@ export interface components {
             error: "precondition_failed" | "wrong_cluster";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error413
@@ -479,6 +531,8 @@ export interface components {
             error: "too_large";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error415
@@ -494,6 +548,8 @@ export interface components {
             error: "unsupported_body";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error500
@@ -509,6 +565,8 @@ export interface components {
             error: "checkpoint_failed" | "internal";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error501
@@ -524,6 +582,8 @@ export interface components {
             error: "not_supported";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error503
@@ -539,6 +599,8 @@ export interface components {
             error: "disk_full" | "no_majority" | "no_owner" | "overloaded" | "queue_full" | "shutting_down" | "unavailable";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * Error504
@@ -554,6 +616,8 @@ export interface components {
             error: "outcome_unknown";
             /** @description What happened, and what to do. */
             message: string;
+        } & {
+            [key: string]: unknown;
         };
         /**
          * FoundEvents
@@ -594,7 +658,10 @@ export interface components {
          * @description A page of the whole store.
          */
         LogPage: {
-            /** @description How many deleted events a forward page passes over. */
+            /**
+             * Format: int64
+             * @description How many deleted events a forward page passes over.
+             */
             deleted: number;
             events: components["schemas"]["StoredEvent"][];
             /** @description Whether the page reaches the end, or backward the beginning. */
@@ -607,10 +674,15 @@ export interface components {
          * @description A mark. `position` and `generation` are 0 if it was never moved.
          */
         MarkFacts: {
+            /** Format: int64 */
             generation: number;
             name: string;
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
+            /** Format: int64 */
             position: number;
             /** @description Null if the mark was never moved. */
             token: string | null;
@@ -625,9 +697,13 @@ export interface components {
              * @description 1 to 128 bytes of UTF-8.
              */
             name: string;
-            /** @description Must be past the mark's current position, else `mark_refused`. */
+            /**
+             * Format: int64
+             * @description Must be past the mark's current position, else `mark_refused`.
+             */
             position: number;
             /**
+             * Format: int64
              * @description A fencing token. A higher one than before allows any position; a lower one is rejected.
              * @default 0
              */
@@ -691,7 +767,10 @@ export interface components {
              * @description When the timer is due (RFC 3339).
              */
             due?: string;
-            /** @description In place of `due`: milliseconds from this append. */
+            /**
+             * Format: int64
+             * @description In place of `due`: milliseconds from this append.
+             */
             delay_ms?: number;
             /** @description Indexed strings that the events get, each 1 to 128 bytes of UTF-8. */
             labels?: string[];
@@ -733,9 +812,15 @@ export interface components {
          * @description The result of a truncation, deletion or erasure. `position` is that of its deletion record.
          */
         Removed: {
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
-            /** @description Counts from 1 in its partition, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its partition, without gaps.
+             */
             position: number;
             stream: string;
             /** @description An opaque consistency token. A read with it sees this append on any node. */
@@ -769,19 +854,31 @@ export interface components {
              * @constant
              */
             metadata_encoding?: "base64";
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
-            /** @description Counts from 1 in its partition, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its partition, without gaps.
+             */
             position: number;
             stream: string;
             /** @description The `{tag}` in the stream's id. */
             tag?: string;
-            /** @description Counts from 1 under the tag. */
+            /**
+             * Format: int64
+             * @description Counts from 1 under the tag.
+             */
             tag_number?: number;
             /** Format: date-time */
             timestamp: string;
             type: string;
-            /** @description Counts from 1 in its stream, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its stream, without gaps.
+             */
             version: number;
         };
         /**
@@ -814,11 +911,20 @@ export interface components {
         StreamFacts: {
             /** Format: date-time */
             created_at: string;
-            /** @description Counts from 1 in its stream, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its stream, without gaps.
+             */
             current_version: number;
-            /** @description The events below this version are deleted. */
+            /**
+             * Format: int64
+             * @description The events below this version are deleted.
+             */
             first_version: number;
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
             stream: string;
             /** Format: date-time */
@@ -829,16 +935,28 @@ export interface components {
          * @description A page of a stream.
          */
         StreamPage: {
-            /** @description Counts from 1 in its stream, without gaps. */
+            /**
+             * Format: int64
+             * @description Counts from 1 in its stream, without gaps.
+             */
             current_version: number;
-            /** @description How many deleted events this page has passed over. */
+            /**
+             * Format: int64
+             * @description How many deleted events this page has passed over.
+             */
             deleted?: number;
             events: components["schemas"]["StoredEvent"][];
-            /** @description The events below this version are deleted. */
+            /**
+             * Format: int64
+             * @description The events below this version are deleted.
+             */
             first_version: number;
             /** @description The `from` of the next page; null if there are no more events yet. */
             next_from: number | null;
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
             stream: string;
         };
@@ -847,14 +965,23 @@ export interface components {
          * @description A page of the events of all streams with one tag.
          */
         TagPage: {
-            /** @description How many deleted events this page has passed over. */
+            /**
+             * Format: int64
+             * @description How many deleted events this page has passed over.
+             */
             deleted?: number;
             events: components["schemas"]["StoredEvent"][];
-            /** @description The number of the tag's newest event, or 0. With `query`, the last one covered. */
+            /**
+             * Format: int64
+             * @description The number of the tag's newest event, or 0. With `query`, the last one covered.
+             */
             last_number: number;
             /** @description The `from` of the next page; null if there are no more events yet. */
             next_from: number | null;
-            /** @description The partition's number. */
+            /**
+             * Format: int64
+             * @description The partition's number.
+             */
             partition: number;
             tag: string;
         };
@@ -884,7 +1011,10 @@ export interface components {
          * @description A truncation of the stream in the path.
          */
         Truncate: {
-            /** @description The first version that stays. */
+            /**
+             * Format: int64
+             * @description The first version that stays.
+             */
             before: number;
             /**
              * @description The version that the stream must have, else `wrong_expected_version`.

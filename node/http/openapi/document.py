@@ -2,6 +2,9 @@
 
 Each error status has one schema that lists its error codes, and each route lists the codes that it can
 return.
+
+Code generators choose types that are too small unless the document says otherwise, so every number has a
+64-bit format, and event data has a Go type that keeps its text (`_with_formats`, `_RAW_IN_GO`).
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from allsource.node.http.groups.shapes import Skip
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
 from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.operations import WITH_BODY, Errors, Operation, Parameter, Returns
-from allsource.node.http.schemas import OWN_NAME, Schema, does_something, either, in_base64
+from allsource.node.http.schemas import COUNT, EXPECTED, OWN_NAME, Schema, does_something, either, in_base64
 from allsource.node.http.shapes import Error
 from allsource.storage.model.append import MARKS_MAX
 from allsource.storage.model.errors import AccessDenied, AllsourceError, InvalidRequest, Overloaded
@@ -77,10 +80,21 @@ _CODES_WITHOUT_CLASS = {
 _RETRY_AFTER = {
     "Retry-After": {
         "description": "Seconds to wait before retrying the request.",
-        "schema": {"type": "integer", "minimum": 1},
+        "schema": {"type": "integer", "format": "int64", "minimum": 1},
         "required": True,
     }
 }
+_CONFLICT: Mapping[str, Schema] = {
+    "stream": {"type": "string"},
+    "tag": {"type": "string"},
+    "expected": {"anyOf": EXPECTED["anyOf"], "description": "The version or tag number in the request."},
+    "actual": {**COUNT, "description": "The stream's version or the tag's newest number; 0 for none."},
+}
+"""The details of `wrong_expected_version` and `wrong_expected_tag`, on which every writer acts."""
+
+_FORMATS = {"integer": "int64", "number": "double"}
+_RAW_IN_GO = {"x-go-type": "json.RawMessage", "x-go-type-skip-optional-pointer": True}
+"""For oapi-codegen. Its default, `any`, would decode every number in an event as a float64."""
 
 
 def document(
@@ -103,10 +117,12 @@ def document(
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
         "servers": [{"url": ".."}],  # relative to `PATH`, so that it includes a proxy's prefix
-        "paths": dict(paths),
+        "paths": _with_formats(paths),
         "components": {
-            "schemas": _in_force(schemas.components, limits, partitions)
-            | _error_schemas(operations, schemas.components[Error.__name__]),
+            "schemas": _with_formats(
+                _in_force(schemas.components, limits, partitions)
+                | _error_schemas(operations, schemas.components[Error.__name__])
+            ),
             "responses": {
                 _error_name(status): _error_response(status, codes)
                 for status, codes in _by_status(_ALWAYS).items()
@@ -191,7 +207,26 @@ def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[
         }
     if skip := schemas.get(Skip.__name__):
         skip["properties"]["partition"]["maximum"] = partitions - 1
+    for name, schema in schemas.items():
+        if contents := schema.get("properties", {}).keys() & {"data", "metadata"}:
+            raw = {key: schema["properties"][key] | _RAW_IN_GO for key in contents}
+            schemas[name] = schema | {"properties": schema["properties"] | raw}
     return schemas
+
+
+def _with_formats(part: Any) -> Any:
+    """A copy of a part of the document in which every number has a format. Examples stay as they are."""
+    if isinstance(part, list):
+        return [_with_formats(item) for item in part]
+    if not isinstance(part, dict):
+        return part
+    copy = {
+        key: value if key.startswith("example") else _with_formats(value) for key, value in part.items()
+    }
+    for kind, size in _FORMATS.items():
+        if part.get("type") in (kind, [kind, "null"]):
+            copy.setdefault("format", size)
+    return copy
 
 
 def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict[str, Any]:
@@ -292,7 +327,8 @@ def _error_schemas(operations: Iterable[Operation], error: Schema) -> dict[str, 
     for status, codes in _by_status(chain.from_iterable(map(_errors, operations))).items():
         code = {**error["properties"]["error"], "enum": sorted(codes)}
         name = _error_name(status)
-        schemas[name] = {**error, "title": name, "properties": {**error["properties"], "error": code}}
+        properties = {**error["properties"], "error": code, **(_CONFLICT if status == 409 else {})}
+        schemas[name] = {**error, "title": name, "properties": properties, "additionalProperties": True}
     return schemas
 
 
