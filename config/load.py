@@ -60,7 +60,7 @@ from allsource.config.text_file import (
     with_newlines,
 )
 from allsource.config.upgraded import data_dir_of, is_upgraded
-from allsource.config.values import Directory, Dsn, File, HostNames, Networks, Secret
+from allsource.config.values import Directory, Dsn, File, HostNames, Networks, Origins, Secret
 
 __all__ = ["ENVIRONMENT_PREFIX", "ConfigFault", "Fault", "load_settings", "load_unfinished"]
 
@@ -250,7 +250,9 @@ class _ConfigReader:
                 self._fault(at, key, f"the environment variable {name} is not set{hint}")
             case [("file", Text(at, str() as name))] if isinstance(kind, Secret):
                 return self._secret_in(setting, name, at, key)
-            case Items(_, names) if isinstance(kind, HostNames | Networks) and len(names) <= FAULTS_MAX:
+            case Items(_, names) if (
+                isinstance(kind, HostNames | Networks | Origins) and len(names) <= FAULTS_MAX
+            ):
                 texts = [part.text or "?" if isinstance(part, Text) else "?" for part in names]
                 return self._given(setting, ",".join(text[:300] for text in texts), line, key, "")
             case list() if isinstance(kind, Secret):

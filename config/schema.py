@@ -39,6 +39,7 @@ from allsource.config.values import (
     ListenHost,
     Name,
     Networks,
+    Origins,
     Period,
     Processes,
     Secret,
@@ -190,6 +191,10 @@ class HttpSettings:
     console: Annotated[bool, Boolean()] = True
     """Whether the node serves the web console at `/ui/`, and accepts requests from the console pages of
     other members."""
+
+    allowed_origins: Annotated[tuple[str, ...], Origins()] = ()
+    """The origins of web applications whose pages may call the API (CORS). Their requests are authenticated
+    like any other, so without `auth` such a page can do everything."""
 
 
 @dataclass(frozen=True)

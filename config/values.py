@@ -65,6 +65,8 @@ NAME_LENGTH_MAX = 64
 _NAME = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,{NAME_LENGTH_MAX - 1}}}", re.ASCII)
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST_PATTERN = re.compile(r"\*|(\*\.)?[A-Za-z0-9._-]{1,253}", re.ASCII)
+_ORIGIN = re.compile(r"(https?)://([a-z0-9._-]{1,253}|\[[0-9a-f:]+\])(?::([0-9]{1,5}))?/?")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 _HOST = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 """RFC 1123, and the underscores that private networks use."""
 _ALL_DIGITS = re.compile(r"[0-9.]+", re.ASCII)
@@ -307,6 +309,29 @@ class HostNames:
         if not all(_HOST_PATTERN.fullmatch(name) for name in names):
             raise ValueError(text)
         return names
+
+    def show(self, value: tuple[str, ...]) -> str:
+        return ", ".join(value)
+
+
+@dataclass(frozen=True)
+class Origins:
+    """A list of web origins. Each becomes the text that a browser sends in `Origin` (RFC 6454 §6.2)."""
+
+    allowed = "comma-separated origins like `https://app.example.org:8443`, without paths or wildcards"
+
+    def parse(self, text: str) -> tuple[str, ...]:
+        return tuple(self._origin(origin.strip()) for origin in text.split(",")) if text.strip() else ()
+
+    def _origin(self, text: str) -> str:
+        match = _ORIGIN.fullmatch(text.lower())
+        if match is None:
+            raise ValueError(text)
+        scheme, host, digits = match.groups()
+        if host.startswith("["):
+            host = f"[{ipaddress.IPv6Address(host[1:-1])}]"
+        port = Count(1, 65535).parse(digits) if digits else _DEFAULT_PORTS[scheme]
+        return f"{scheme}://{host}" if port == _DEFAULT_PORTS[scheme] else f"{scheme}://{host}:{port}"
 
     def show(self, value: tuple[str, ...]) -> str:
         return ", ".join(value)

@@ -400,6 +400,7 @@ class Parts:
             controller=lambda: member.controller if (member := self._member()) else None,
             partitions=settings.partitions,
             hosts=hosts,
+            origins=settings.http.allowed_origins,
             proxies=Proxies(settings.http.trusted_proxies),
             callers=None
             if self.users is None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from itertools import starmap
 from typing import Protocol
@@ -98,6 +98,7 @@ def make_app(
     controller: Callable[[], Controller | None] = lambda: None,
     partitions: int = PARTITION_COUNT,
     hosts: Hosts | None = None,
+    origins: Collection[str] = (),
     callers: Callers | None = None,
     audit: Audit | None = None,
     admission: Admission | None = None,
@@ -130,7 +131,7 @@ def make_app(
     - `node_id` starts the names of the group members that it runs. Its `peers` run the others.
     - `console` enables `/ui/`, and cross-origin requests from the members' pages.
     - `activity` returns the recent history of the cluster, or None until the node has joined.
-    - `hosts` are the accepted `Host` names.
+    - `hosts` are the accepted `Host` names, and `origins` those of the web applications that may call.
     - `callers` authenticates requests; without it, no credential is required.
     - `admission` authorizes requests, applies per-user limits and fair queueing, and audits deletions.
     - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
@@ -140,7 +141,7 @@ def make_app(
     """
     hosts, proxies = hosts or Hosts(), proxies or Proxies()
     every_answer = _every_answer(
-        answered, default_error_log(), hosts, proxies, callers, founding_id, console
+        answered, default_error_log(), hosts, origins, proxies, callers, founding_id, console
     )
     audit = audit or default_audit()
     admission = admission or Admission(audit=audit)
@@ -210,7 +211,7 @@ def _counting(
         with ExitStack() as calls:
             if counts_plain and not request.secure:
                 calls.callback(insecure.begin("plain_http", origin_of((request.remote,))))
-            is_public = console is not None and (console.serves(request) or is_preflight(request))
+            is_public = is_preflight(request) or (console is not None and console.serves(request))
             if callers is not None and not is_public and callers.admits_anonymously(request):
                 calls.callback(insecure.begin("anonymous_http", origin_of((request.remote,))))
             return await handler(request)
@@ -222,6 +223,7 @@ def _every_answer(
     answered: Callable[[int], None],
     error_log: ClientErrorLog,
     hosts: Hosts,
+    origins: Collection[str],
     proxies: Proxies,
     callers: Callers | None,
     founding_id: Callable[[], str],
@@ -235,7 +237,8 @@ def _every_answer(
             check_host(headers, hosts, forwarded)
             if console is not None and console.serves(request):  # no data, so any site may link to it
                 return console.respond(request, forwarded.prefix)
-            if console is not None and "Origin" in headers and headers["Origin"] in console.origins():
+            origin = headers.get("Origin")
+            if origin and (origin in origins or (console is not None and origin in console.origins())):
                 allow_origin(request)
                 if is_preflight(request):
                     return preflight_response()

@@ -5,7 +5,7 @@ able to make a browser append events or create checkpoints on a local or interna
 
 * A **cross-origin** request is recognized by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.
   (Without these, a page could only send text/plain or a form, and `bodies` rejects both from a browser.)
-  The only exception is the console of another member.
+  The exceptions are the console of another member, and the origins in `http.allowed_origins`.
 * **DNS rebinding** points the page's own name at the node's address, which makes the node same-origin. That
   name appears in `Host`, so only known names are served: `localhost`, those in the config file and this
   machine's. An IP address cannot be rebound and is always served.
@@ -13,8 +13,9 @@ able to make a browser append events or create checkpoints on a local or interna
 A membership change must be signed with the cluster secret (`config.admin_key`).
 
 A console page whose node has died continues through another member, which is another origin. The middleware
-calls `allow_origin` for such a request (CORS). The page sends its token in `Authorization`. Credentials
-that a browser adds itself, such as client certificates, are never allowed.
+calls `allow_origin` for such a request (CORS), and for one from an allowed web application. The page sends
+its token in `Authorization`. Credentials that a browser adds itself, such as client certificates, are never
+allowed.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
+from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.http.bodies import is_from_browser
 from allsource.node.http.clock import CLOCK_HEADER
@@ -44,7 +46,8 @@ PREFLIGHT_MAX_AGE_S = 600
 _PREFLIGHT_HEADERS = {
     "Access-Control-Allow-Methods": "GET, HEAD, POST, PUT, DELETE",
     "Access-Control-Allow-Headers": (
-        f"authorization, content-type, if-match, last-event-id, {CLOCK_HEADER.lower()}"
+        "authorization, content-type, if-match, last-event-id, x-request-timeout, "
+        f"{CLOCK_HEADER.lower()}, {FOUNDING_HEADER.lower()}"
     ),
     "Access-Control-Max-Age": str(PREFLIGHT_MAX_AGE_S),
 }
@@ -128,7 +131,8 @@ def check_origin(headers: Mapping[str, str], forwarded: Forwarded) -> None:
     origin = headers.get("Origin")
     if site not in _OWN_SITES or (origin is not None and not _same(origin, host, forwarded.scheme)):
         raise CrossSite(
-            "a web page of another origin may not use this API; other clients should send no Origin header"
+            "a web page of another origin may not use this API, unless http.allowed_origins in the config "
+            "file lists its origin; other clients should send no Origin header"
             + _proxy_hint(headers, forwarded)
         )
 

@@ -20,6 +20,7 @@ COMPUTED = {
     "replication_factor": "3, or the number of machines if fewer",
     "http.allowed_hosts": "none",
     "http.trusted_proxies": "none",
+    "http.allowed_origins": "none",
     "storage.dsn": "none",
     "nodes[].data_dir": "`data/CLUSTER_NAME/ID`",
     "nodes[].zone": "none",
