@@ -9,8 +9,8 @@ separate because members of release 0.2 count every crash in the second.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Awaitable, Callable
+from random import SystemRandom
 from typing import NamedTuple, Protocol
 
 from allsource.client.consuming.options import Table
@@ -32,6 +32,9 @@ from allsource.storage.model.groups import (
     table_mark,
 )
 from allsource.storage.model.prefixes import Prefix, prefix_fields
+
+random = SystemRandom()
+"""Not the global generator, which every worker of an application may seed alike."""
 
 _ENDED = ATTEMPTS_BASE - 1
 """In place of the number of attempts: the last attempt finished."""

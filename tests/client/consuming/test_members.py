@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -61,6 +62,16 @@ async def test_only_one_of_two_concurrent_claims_succeeds(client: Client, is_new
     both = [claim(client, "g", 3, None, beginning) for _ in range(2)]
     found = await asyncio.gather(*both, return_exceptions=True)
     assert sorted(isinstance(one, MarkRefused) for one in found) == [False, True], found
+
+
+async def test_members_that_seed_the_random_module_alike_do_not_share_a_claim(client: Client) -> None:
+    await claim(client, "g", 3, None, beginning)
+    tokens, state = set(), random.getstate()
+    for _ in range(2):
+        random.seed(0)
+        tokens.add((await claim(client, "g", 3, None, beginning)).parking.position)
+    random.setstate(state)
+    assert len(tokens) == 2
 
 
 FORKS = """
