@@ -6,16 +6,18 @@ import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.history import REJECTED, UNKNOWN
 from allsource.cli.web import trust_of
-from allsource.client import Client, ConnectionRefused, NewEvent
+from allsource.client import Client, ConnectionRefused, NewEvent, OutcomeUnknown, Unavailable
 from allsource.config.load import load_settings
+from allsource.node.http.errors import BatchLost, MemberGone
 from integration.harness import (
     DEADLINE_S,
     Clusters,
@@ -31,6 +33,7 @@ from tests.examples import replaced
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.command_line import launched
 from tests.support.example_programs import EXAMPLE
+from tests.support.http_workers import call
 
 
 async def encrypted(clusters: Clusters, **settings: object) -> ClusterProcess:
@@ -166,3 +169,42 @@ async def test_the_example_takes_two_commands(tmp_path: Path, clusters: Clusters
             await shell(f"curl -sS {url}", tmp_path)
         plain = await shell(f"curl -sS {url.replace('https', 'http')}", tmp_path)
         assert json.loads(plain)["error"] == "tls_needed"
+
+
+async def test_a_worker_is_forwarded_to_its_member_and_continues_when_that_node_hangs(clusters: Clusters):
+    cluster = await encrypted(clusters, auth={"users_file": "users.yaml"})
+    may = [grant("append", "read", streams="order-*"), grant("consume", groups="b?.%")]
+    write_users(cluster.config.parent / "users.yaml", listed("worker", may))
+    await cluster.start_all()
+    tls = aiohttp.TCPConnector(ssl=trust_of(cluster.settings))
+    headers = {"Authorization": f"Bearer {token_of('worker').text}"}
+    async with aiohttp.ClientSession(connector=tls, headers=headers) as http, asyncio.timeout(DEADLINE_S):
+
+        async def post(node_id, path, body=None):
+            while True:
+                with suppress(Unavailable, OutcomeUnknown):
+                    return await call(http, "POST", cluster.url(node_id, path), body)
+
+        async def batch_of(node_id, member):
+            while True:
+                if (fetched := await post(node_id, f"{members}/{member}/fetch"))["batch"]:
+                    return fetched
+
+        members, options = "/v1/groups/b%3F.%25/members", {"prefixes": ["order-"], "lease_ms": 600_000}
+        await post("n1", "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]})
+        first = (await post("n1", members, options))["member"]
+        old = await batch_of("n2", first)
+        cluster.nodes["n1"].pause()
+        with pytest.raises(MemberGone):
+            await post("n2", f"{members}/{first}/ack", {"batch": old["batch"]})
+        second = (await post("n2", members, options | {"replaces": first}))["member"]
+        new = await batch_of("n3", second)
+        cluster.nodes["n1"].resume()
+        assert new["events"] == old["events"]
+        assert new["claims"][0]["generation"] > old["claims"][0]["generation"]
+        await post("n3", f"{members}/{second}/ack", {"batch": new["batch"]})
+        while True:  # the first member must not keep partitions for the rest of its lease
+            with pytest.raises((BatchLost, MemberGone)) as refused:
+                await post("n1", f"{members}/{first}/heartbeat", {"batch": 99})
+            if refused.type is MemberGone:
+                break

@@ -11,9 +11,10 @@ import hashlib
 import os
 import re
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple, TypeVar
 from urllib.parse import quote
 
 import aiohttp
@@ -37,7 +38,7 @@ from allsource.node.http.clock import CLOCK_HEADER, advance_clock, clock_in
 from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import shapes
-from allsource.node.http.groups.batches import Outcome
+from allsource.node.http.groups.batches import Batches, Outcome
 from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
 from allsource.node.http.groups.store import MemberAdmission, MemberStore, ServiceStore
@@ -50,7 +51,6 @@ from allsource.node.http.subscriptions.subscribe import start_of
 from allsource.node.peer_requests import PeerRequests
 from allsource.storage.model.errors import (
     AccessDenied,
-    AllsourceError,
     EventsDeleted,
     InvalidRequest,
     OutcomeUnknown,
@@ -64,6 +64,8 @@ MEMBERS_MAX = 128
 PREFETCH_BYTES = 8 << 20
 """Of each member. The members of a group share its partitions, so together they need no more."""
 BODY_BYTES_MAX = 64 << 10
+REPLACING_S = 1.0
+"""How long a join waits for the member that it replaces to store its positions."""
 WAIT = "20s"
 """Less than the time after which proxies and HTTP libraries usually give up."""
 FORWARDED_HEADER = "X-Allsource-Forwarded"
@@ -79,6 +81,16 @@ _PARAMETERS = (
 )
 _ERRORS: Errors = (MemberGone, OutcomeUnknown, *WITH_BODY)
 _NOTE = "If the cluster has a users file, only the user who joined may send this request."
+_B = TypeVar("_B", shapes.CurrentBatch, shapes.FailedBatch)
+
+
+class _Target(NamedTuple):
+    """The member that a request is for, and the request's body."""
+
+    node: str
+    group: str
+    name: str
+    body: bytes
 
 
 def _about_batch(action: str, name: str, about: str, body: type) -> Operation:
@@ -131,10 +143,17 @@ class WorkerRoutes:
         context, timeout_ms = connection_context_of(request), Query(request).timeout_ms(self.limits)
         store = ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=False)
         await store.beat(group)  # a node that is cut off must send the worker to another
-        if body.replaces is not UNSET:
-            await self._replace(_node_of(body.replaces, caller.user), group, body.replaces, store)
-        caller.check_again()
-        member = self._start(caller, admission, options, body.lease_ms)
+        with ExitStack() as undo:
+            if body.replaces is not UNSET:
+                node = _node_of(body.replaces, caller.user)
+                ending = asyncio.create_task(self._end_replaced(node, group, body.replaces))
+                undo.callback(ending.cancel)
+                await asyncio.wait([ending], timeout=REPLACING_S if self._is_up(node) else 0)
+                await store.beat(group, body.replaces, leaves=True)  # the next claims fence it
+            caller.check_again()
+            member = self._start(caller, admission, options, body.lease_ms)
+            later = undo.pop_all()
+        member.task.add_done_callback(lambda _: later.close())
         return respond(request, _lease(member), 201)
 
     @Operation(
@@ -158,27 +177,33 @@ class WorkerRoutes:
         """
         wait = Query(request).optional("wait")
         wait_s = milliseconds(WAIT if wait is None else wait) / 1000
-        return await self._at_member(request, partial(_fetch, wait_s=wait_s), wait_s)
+        target, seen_us = await self._target_of(request), clock_in(request)
+        await check_empty(request)
+        return await self._at(request, target, partial(_fetch, request, wait_s, seen_us), wait_s)
 
     @_about_batch("ack", "acknowledgeBatch", "The events are handled.", shapes.CurrentBatch)
     async def ack(self, request: web.Request) -> web.Response:
         """Acknowledge all events of a batch."""
-        return await self._at_member(request, _acknowledge)
+        return await self._act(
+            request, shapes.CurrentBatch, lambda batches, body: batches.settle(body.batch, "ack")
+        )
 
     @_about_batch("retry", "retryBatch", "The failure is counted.", shapes.FailedBatch)
     async def retry(self, request: web.Request) -> web.Response:
         """Report a failure, so that the events are delivered again after a delay."""
-        return await self._at_member(request, partial(_fail, outcome="retry"))
+        return await self._act(request, shapes.FailedBatch, partial(_fail, outcome="retry"))
 
     @_about_batch("park", "parkBatch", "The member will park the events.", shapes.FailedBatch)
     async def park(self, request: web.Request) -> web.Response:
         """Park one event of a batch, or all, without further attempts."""
-        return await self._at_member(request, partial(_fail, outcome="park"))
+        return await self._act(request, shapes.FailedBatch, partial(_fail, outcome="park"))
 
     @_about_batch("heartbeat", "renewLease", "The batch is still this member's.", shapes.CurrentBatch)
     async def heartbeat(self, request: web.Request) -> web.Response:
         """Renew a member's lease while its worker handles a batch."""
-        return await self._at_member(request, _renew)
+        return await self._act(
+            request, shapes.CurrentBatch, lambda batches, body: batches.current(body.batch)
+        )
 
     @Operation(
         "DELETE /v1/groups/{name}/members/{member}",
@@ -190,7 +215,14 @@ class WorkerRoutes:
     )
     async def leave(self, request: web.Request) -> web.Response:
         """Store a member's positions, and leave the group."""
-        return await self._at_member(request, _leave, STOPPING_S)
+        target = await self._target_of(request)
+        await check_empty(request)
+
+        async def leave(member: HostedMember) -> web.Response:
+            await _stop(member)
+            return respond(request, _lease(member))
+
+        return await self._at(request, target, leave, STOPPING_S)
 
     def end_revoked(self, before: Users, after: Users) -> None:
         """End the members whose credential or grants were revoked."""
@@ -235,45 +267,66 @@ class WorkerRoutes:
         member.task.add_done_callback(lambda _: accounts.disconnected(name))
         return member
 
-    async def _replace(self, node: str, group: str, name: str, store: ServiceStore) -> None:
-        """End a member if its node can be reached, and free its partitions in any case. If it still runs,
-        the claims of its successors fence it."""
-        with suppress(AllsourceError, aiohttp.ClientError, OSError):
-            async with asyncio.timeout(STOPPING_S / 2):
-                if node == self.node:
-                    await _stop(self._member(group, name))
-                elif self.peers is not None:
-                    target = f"/v1/groups/-/members/{name}?id={quote(group, safe='')}"
-                    await self.peers.send(node, "DELETE", target, b"", {FORWARDED_HEADER: self.node})
-        await store.beat(group, name, leaves=True)
+    def _is_up(self, node: str) -> bool:
+        return node == self.node or (self.peers is not None and self.peers.is_up(node))
+
+    async def _end_replaced(self, node: str, group: str, name: str) -> None:
+        """Keep trying while the member's node is away. If that node only hangs, the member would otherwise
+        come back and hold partitions for the rest of its lease."""
+        if node == self.node or self.peers is None:
+            with suppress(MemberGone):
+                await _stop(self._member(group, name))
+            return
+        target = f"/v1/groups/-/members/{name}?id={quote(group, safe='')}"
+        while True:
+            with suppress(aiohttp.ClientError, OSError):
+                async with asyncio.timeout(2 * STOPPING_S):
+                    if await self.peers.send(node, "DELETE", target, b"", {FORWARDED_HEADER: self.node}):
+                        return
+            await asyncio.sleep(REPLACING_S)
 
     def _member(self, group: str, name: str) -> HostedMember:
         member = self._members[name][0] if name in self._members else None
         if member is None or member.is_ending or member.group != group:
             raise MemberGone(
-                f"group {group!r} has no member {name}: its lease ran out, or its node restarted; rejoin"
+                f"group {group!r} has no member {name}: its lease ran out or its node restarted; join again"
             )
         return member
 
-    async def _at_member(
+    async def _target_of(self, request: web.Request) -> _Target:
+        """The member in the path, if the caller may use it. It keeps the body for forwarding."""
+        user, group, name = caller_of(request).user, group_in(request), request.match_info["member"]
+        self.admission.check(user, GroupHeartbeat(group, self.node))
+        return _Target(_node_of(name, user), group, name, await read_ahead(request, BODY_BYTES_MAX))
+
+    async def _act(
+        self, request: web.Request, kind: type[_B], act: Callable[[Batches, _B], object]
+    ) -> web.Response:
+        """Serve a request about a batch, whose body has the type `kind`."""
+        target, body = await self._target_of(request), await read_object(request, kind, BODY_BYTES_MAX)
+
+        async def serve(member: HostedMember) -> web.Response:
+            act(member.batches, body)
+            return respond(request, _lease(member))
+
+        return await self._at(request, target, serve)
+
+    async def _at(
         self,
         request: web.Request,
-        act: Callable[[web.Request, HostedMember], Awaitable[web.Response]],
+        target: _Target,
+        serve: Callable[[HostedMember], Awaitable[web.Response]],
         takes_s: float = 0.0,
     ) -> web.Response:
         """Serve a request here, or forward it to the member's node, where it may take `takes_s`."""
-        caller, group, name = caller_of(request), group_in(request), request.match_info["member"]
-        self.admission.check(caller.user, GroupHeartbeat(group, self.node))
-        node = _node_of(name, caller.user)
-        timeout_s = takes_s + Query(request).timeout_ms(self.limits) / 1000
-        body = await read_ahead(request, BODY_BYTES_MAX)
+        caller, timeout_s = caller_of(request), takes_s + Query(request).timeout_ms(self.limits) / 1000
         caller.check_again()
-        if node == self.node or self.peers is None or FORWARDED_HEADER in request.headers:
-            member = self._member(group, name)
+        if target.node == self.node or self.peers is None or FORWARDED_HEADER in request.headers:
+            member = self._member(target.group, target.name)
             member.renew()
-            response = await act(request, member)
+            response = await serve(member)
         else:
-            response = await self._forward(request, self.peers, node, body, timeout_s)
+            response = await self._forward(request, self.peers, target.node, target.body, timeout_s)
         caller.check_again()
         return response
 
@@ -342,9 +395,7 @@ def _lease(member: HostedMember) -> shapes.MemberLease:
     return {"member": member.name, "lease_ms": 0 if member.is_ending else member.lease_ms}
 
 
-async def _fetch(request: web.Request, member: HostedMember, wait_s: float) -> web.Response:
-    await check_empty(request)
-    seen_us = clock_in(request)
+async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: HostedMember) -> web.Response:
     batch = await member.fetch(wait_s, lambda: request.transport is not None)
     events, generations = (batch.events, batch.generations) if batch else ([], {})
     context, size = connection_context_of(request), sum(map(size_of, events))
@@ -361,27 +412,9 @@ async def _fetch(request: web.Request, member: HostedMember, wait_s: float) -> w
     return answer(await context.work(size // 2, partial(events_body, form, fields, events)), form)
 
 
-async def _acknowledge(request: web.Request, member: HostedMember) -> web.Response:
-    member.batches.settle((await read_object(request, shapes.CurrentBatch, BODY_BYTES_MAX)).batch, "ack")
-    return respond(request, _lease(member))
-
-
-async def _fail(request: web.Request, member: HostedMember, outcome: Outcome) -> web.Response:
-    body = await read_object(request, shapes.FailedBatch, BODY_BYTES_MAX)
+def _fail(batches: Batches, body: shapes.FailedBatch, outcome: Outcome) -> None:
     reason = body.error[:ERROR_CHARACTERS_MAX] or f"the worker sent `{outcome}` without an error"
-    member.batches.settle(body.batch, outcome, None if body.index is UNSET else body.index, reason)
-    return respond(request, _lease(member))
-
-
-async def _renew(request: web.Request, member: HostedMember) -> web.Response:
-    member.batches.current((await read_object(request, shapes.CurrentBatch, BODY_BYTES_MAX)).batch)
-    return respond(request, _lease(member))
-
-
-async def _leave(request: web.Request, member: HostedMember) -> web.Response:
-    await check_empty(request)
-    await _stop(member)
-    return respond(request, _lease(member))
+    batches.settle(body.batch, outcome, None if body.index is UNSET else body.index, reason)
 
 
 async def _stop(member: HostedMember) -> None:

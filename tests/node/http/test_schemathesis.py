@@ -47,10 +47,12 @@ UNTOLD = re.compile(
     "|'(expected_version|label)' in the URL is for CloudEvents"
     "|query parameter 'query'"  # a string that holds JSON
     "|'id' needs - in the path|a URL's path cannot carry"
+    "|member_gone"
     "|which ends at version|is a system stream, whose events"
     "|one commit index for each of the"
     "|If-Match is not the current ETag|two policies have the prefix|'local' needs dry_run=true"
     r"|policies\[\d+\]: (the policy for|prefix|max_(age|bytes) must be a positive number with a unit)"
+    r"|got `float` - at `\$\.(batch|index|attempts|backoff|lease)"
     r"|got `float` - at `\$\.policies"
     # For JSON Schema, 1.0 is an integer.
     r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.(cut|before|versions|partition|position)"
