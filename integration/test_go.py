@@ -62,4 +62,6 @@ def test_responses_fit_their_types_and_keep_large_numbers(node: MemoryNode, modu
         f"{{eu}}/50% ä? {large} {large}",
         f"later {large}",
         "found 1",
+        f"fetched {large}",
+        "acknowledged true",
     ]

@@ -49,6 +49,18 @@ func main() {
 	found := decoded(client.FindEventsWithResponse(ctx, &allsource.FindEventsParams{Label: []string{"a", "b c"}}))
 	fmt.Println("found", len(found.JSON200.Events))
 
+	filter := allsource.JoinGroup{Types: &[]string{"Counted"}}
+	member := decoded(client.JoinGroupWithResponse(ctx, "billing", nil, filter)).JSON201.Member
+	var batch allsource.FetchedBatch
+	for batch.Batch == nil {
+		batch = *decoded(client.FetchBatchWithResponse(ctx, "billing", member, nil)).JSON200
+	}
+	fmt.Println("fetched", string(batch.Events[0].Data))
+	decoded(client.AcknowledgeBatchWithResponse(ctx, "billing", member, nil, allsource.CurrentBatch{Batch: *batch.Batch}))
+	decoded(client.LeaveGroupWithResponse(ctx, "billing", member, nil))
+	group := decoded(client.GetGroupWithResponse(ctx, "billing", nil)).JSON200
+	fmt.Println("acknowledged", group.Partitions[event.Partition].Position >= event.Position)
+
 	decoded(client.DescribeStreamWithResponse(ctx, stream, nil))
 	decoded(client.ListStreamsWithResponse(ctx, nil))
 	decoded(client.ReadTagWithResponse(ctx, "eu", nil))
