@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import shutil
@@ -11,13 +12,31 @@ import pytest
 
 from allsource.config.version import VERSION
 from allsource.testing.node import MemoryNode
+from integration.harness import Clusters, enable_tls, shell
 from scripts.typescript_types import TYPES, served_document, types
+from tests.examples import fenced, page, replaced
+from tests.node.users import grant, listed, token_of, write_users
 from tests.support.toolchains import node, run
 from tests.support.typescript import CLIENT, new_project, run_npm
 
 pytestmark = pytest.mark.tooling
 
 TSC = CLIENT / "node_modules/typescript/bin/tsc"
+
+
+*GUIDE, GUIDE_TLS = fenced(page("guides/typescript"), "ts")
+
+
+def compile_program(project: Path, name: str, program: str, *options: str) -> None:
+    """Check a program strictly against the installed package, and write it as `name`.js."""
+    (project / f"{name}.ts").write_text(program)
+    strict = ("--strict", "--module", "nodenext", "--target", "es2022", "--skipDefaultLibCheck")
+    run(node(), TSC, *strict, *options, f"{name}.ts", cwd=project)
+
+
+def with_urls(program: str, first: str, urls: list[str]) -> str:
+    """The program with these addresses in place of three consecutive ones."""
+    return replaced(program, {f"{first[:-1]}{number}": url for number, url in enumerate(urls, 1)})
 
 
 def passed(report: str) -> int:
@@ -72,3 +91,50 @@ def test_the_package_has_its_licence_and_no_dependency(tmp_path_factory: pytest.
     uses_node = [path.name for path in (package / "dist").glob("*.js") if '"node:' in path.read_text()]
     assert uses_node == ["node.js"], "everything else must load in a browser"
     assert '"resolved"' not in (CLIENT / "package-lock.json").read_text(), "it would pin a registry"
+
+
+def test_the_guide_and_the_readme_run(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """They are compiled without the types of Node.js, as for a browser."""
+    project = new_project(tmp_path_factory)
+    (readme,) = fenced((CLIENT / "README.md").read_text(), "ts")
+    with MemoryNode() as store:
+        compile_program(
+            project, "guide", with_urls("".join(GUIDE), "http://localhost:8101", [store.http] * 3)
+        )
+        printed = run(node(), "guide.js", cwd=project).splitlines()
+    promised = re.findall(r"console\.log\(.*\); // (.+)", "".join(GUIDE))
+    assert printed == [*promised, "receipt for OrderPaid"]
+    with MemoryNode() as store:
+        (project / "readme.js").write_text(with_urls(readme, "http://localhost:8101", [store.http] * 3))
+        assert run(node(), "readme.js", cwd=project) == "1 OrderPlaced { total: 42 }\n"
+
+
+async def test_the_client_works_with_tls_users_and_a_node_that_hangs(
+    clusters: Clusters, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    project = new_project(tmp_path_factory)
+    config = await enable_tls(clusters.config(3, auth={"users_file": "users.yaml"}))
+    grants = [grant("append", "read", streams="order-*"), grant("consume", groups="receipts")]
+    write_users(config.parent / "users.yaml", listed("orders", grants) | {"certificate": True})
+    await shell(f"allsource certs client {config} orders --out orders", project)
+    authority = shutil.copy(next(config.parent.rglob("nodes-ca.pem")), project)
+    cluster = await clusters.adopt(config)
+    await cluster.start_all()
+    urls = [cluster.url(node_id) for node_id in cluster.ids]
+
+    node_only = ("--lib", "es2022", "--types", "node", "--typeRoots", str(CLIENT / "node_modules/@types"))
+    compile_program(project, "tls", with_urls(GUIDE_TLS, "https://localhost:8301", urls), *node_only)
+    run(node(), "tls.js", cwd=project)
+
+    run_npm("exec", "tsc")
+    report = await asyncio.to_thread(
+        run,
+        node(),
+        "--test-reporter=spec",
+        CLIENT / "build/test/cluster/secure.test.js",
+        ALLSOURCE_URLS=",".join(urls),
+        ALLSOURCE_PIDS=",".join(str(cluster.nodes[node_id].pid) for node_id in cluster.ids),
+        ALLSOURCE_TOKEN=token_of("orders").text,
+        NODE_EXTRA_CA_CERTS=str(authority),
+    )
+    assert passed(report) == 3

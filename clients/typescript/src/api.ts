@@ -217,6 +217,146 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/groups/{name}/members": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Join a consumer group
+         * @description The node runs a member for the caller, who fetches its batches and settles them. With a users file, this requires the role `consume` on the group, and `read` on its streams.
+         */
+        post: operations["joinGroup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/members/{member}/fetch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Wait for a member's next batch
+         * @description A repeated request returns the same batch until it is settled. If the cluster has a users file, only the user who joined may send this request.
+         */
+        post: operations["fetchBatch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/members/{member}/ack": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Acknowledge all events of a batch
+         * @description If the cluster has a users file, only the user who joined may send this request.
+         */
+        post: operations["acknowledgeBatch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/members/{member}/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Report a failure, so that the events are delivered again after a delay
+         * @description If the cluster has a users file, only the user who joined may send this request.
+         */
+        post: operations["retryBatch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/members/{member}/park": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Park one event of a batch, or all, without further attempts
+         * @description If the cluster has a users file, only the user who joined may send this request.
+         */
+        post: operations["parkBatch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/members/{member}/heartbeat": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Renew a member's lease while its worker handles a batch
+         * @description If the cluster has a users file, only the user who joined may send this request.
+         */
+        post: operations["renewLease"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/groups/{name}/members/{member}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /**
+         * Store a member's positions, and leave the group
+         * @description If the cluster has a users file, only the user who joined may send this request.
+         */
+        delete: operations["leaveGroup"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/health/ready": {
         parameters: {
             query?: never;
@@ -348,6 +488,17 @@ export interface components {
             after?: number | null;
         };
         /**
+         * CurrentBatch
+         * @description The batch that the worker is handling.
+         */
+        CurrentBatch: {
+            /**
+             * Format: int64
+             * @description The `batch` of the last fetch.
+             */
+            batch: number;
+        };
+        /**
          * Erase
          * @description An erasure of events of the stream in the path.
          */
@@ -468,7 +619,7 @@ export interface components {
              * @description The error code, for programs.
              * @enum {string}
              */
-            error: "checkpoint_exists" | "condition_failed" | "event_id_conflict" | "history_changed" | "map_changed" | "mark_refused" | "timer_fired" | "timestamp_ahead" | "too_many_checkpoints" | "upgrade_required" | "wrong_expected_tag" | "wrong_expected_version";
+            error: "batch_lost" | "checkpoint_exists" | "condition_failed" | "event_id_conflict" | "handler_failed" | "history_changed" | "map_changed" | "mark_refused" | "timer_fired" | "timestamp_ahead" | "too_many_checkpoints" | "upgrade_required" | "wrong_expected_tag" | "wrong_expected_version";
             /** @description What happened, and what to do. */
             message: string;
             stream?: string;
@@ -494,7 +645,7 @@ export interface components {
              * @description The error code, for programs.
              * @enum {string}
              */
-            error: "stream_deleted";
+            error: "events_deleted" | "member_gone" | "stream_deleted";
             /** @description What happened, and what to do. */
             message: string;
         } & {
@@ -620,6 +771,44 @@ export interface components {
             [key: string]: unknown;
         };
         /**
+         * FailedBatch
+         * @description A batch that the worker could not handle.
+         */
+        FailedBatch: {
+            /**
+             * Format: int64
+             * @description The `batch` of the last fetch.
+             */
+            batch: number;
+            /**
+             * Format: int64
+             * @description The event that failed. The events before it are handled.
+             */
+            index?: number;
+            /**
+             * @description The group stores its first 1000 characters.
+             * @default
+             */
+            error?: string;
+        };
+        /**
+         * FetchedBatch
+         * @description Events to handle. Those of one stream are in order.
+         */
+        FetchedBatch: {
+            /**
+             * Format: int64
+             * @description Counts from 1; 0 without a batch.
+             */
+            attempt: number;
+            /** @description The batch's number; null if there are no events. */
+            batch: number | null;
+            claims: components["schemas"]["PartitionClaim"][];
+            events: components["schemas"]["StoredEvent"][];
+            /** @description For the worker's log, such as deleted events. */
+            warnings: string[];
+        };
+        /**
          * FoundEvents
          * @description A page of the events that have all the labels.
          */
@@ -640,6 +829,74 @@ export interface components {
         Health: {
             /** @enum {string} */
             status: "live" | "ready" | "stoppable";
+        };
+        /**
+         * JoinGroup
+         * @description The options of a member. An empty filter selects all events.
+         */
+        JoinGroup: {
+            /** @default [] */
+            prefixes?: string[];
+            /** @default [] */
+            types?: string[];
+            /** @default [] */
+            not_types?: string[];
+            /**
+             * @description Also deliver each deletion as an event.
+             * @default false
+             */
+            notices?: boolean;
+            /**
+             * @description One member gets all events, causes first.
+             * @default false
+             */
+            ordered?: boolean;
+            /**
+             * @description Where a new group starts.
+             * @default start
+             */
+            from?: string | ("start" | "end");
+            /**
+             * Format: int64
+             * @description The most events in a batch.
+             * @default 100
+             */
+            batch?: number;
+            /**
+             * Format: int64
+             * @description Before `poison` applies.
+             * @default 5
+             */
+            attempts?: number;
+            /**
+             * Format: int64
+             * @description After the first attempt.
+             * @default 100
+             */
+            backoff_ms?: number;
+            /**
+             * Format: int64
+             * @default 30000
+             */
+            backoff_max_ms?: number;
+            /**
+             * @default stop
+             * @enum {unknown}
+             */
+            poison?: "park" | "stop";
+            /**
+             * @default skip
+             * @enum {unknown}
+             */
+            on_deleted?: "raise" | "skip";
+            /**
+             * Format: int64
+             * @description The member ends this long after its last request.
+             * @default 10000
+             */
+            lease_ms?: number;
+            /** @description This worker's earlier member. */
+            replaces?: string;
         };
         /**
          * ListedTimer
@@ -718,6 +975,15 @@ export interface components {
             labels?: string[];
             /** @description An event must have one of these types, if there are any. */
             types?: string[];
+        };
+        /**
+         * MemberLease
+         * @description A member, and the time within which its worker must send the next request; 0 once it has left.
+         */
+        MemberLease: {
+            /** Format: int64 */
+            lease_ms: number;
+            member: string;
         };
         /**
          * NewEvent
@@ -807,6 +1073,16 @@ export interface components {
              */
             metadata_encoding?: "json" | "base64" | null;
         } & (unknown & unknown);
+        /**
+         * PartitionClaim
+         * @description A partition of a batch. `generation` is a fencing token: every earlier holder had a lower one.
+         */
+        PartitionClaim: {
+            /** Format: int64 */
+            generation: number;
+            /** Format: int64 */
+            partition: number;
+        };
         /**
          * Removed
          * @description The result of a truncation, deletion or erasure. `position` is that of its deletion record.
@@ -1832,6 +2108,328 @@ export interface operations {
                 };
                 content: {
                     "text/event-stream": string;
+                };
+            };
+        };
+    };
+    joinGroup: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "prefixes": [
+                 *         "order-"
+                 *       ],
+                 *       "poison": "park"
+                 *     }
+                 */
+                "application/json": components["schemas"]["JoinGroup"];
+            };
+        };
+        responses: {
+            /** @description The member has started. */
+            201: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MemberLease"];
+                };
+            };
+        };
+    };
+    fetchBatch: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+                /** @description How long to wait for events. */
+                wait?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+                /** @description The highest value of this header in the responses so far, or the `timestamp` of an event. An append gets a later timestamp. */
+                "X-Allsource-Clock"?: string | unknown | unknown;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+                /**
+                 * @description The member's name.
+                 * @example n1-http-5be0c1d2a4f7e93b6a08c47d
+                 */
+                member: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description A batch, or none if no events arrived in time. */
+            200: {
+                headers: {
+                    /** @description The highest timestamp in the request and the response, in microseconds since 1970. */
+                    "X-Allsource-Clock"?: number;
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["FetchedBatch"];
+                };
+            };
+        };
+    };
+    acknowledgeBatch: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+                /**
+                 * @description The member's name.
+                 * @example n1-http-5be0c1d2a4f7e93b6a08c47d
+                 */
+                member: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "batch": 1
+                 *     }
+                 */
+                "application/json": components["schemas"]["CurrentBatch"];
+            };
+        };
+        responses: {
+            /** @description The events are handled. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MemberLease"];
+                };
+            };
+        };
+    };
+    retryBatch: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+                /**
+                 * @description The member's name.
+                 * @example n1-http-5be0c1d2a4f7e93b6a08c47d
+                 */
+                member: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "batch": 1
+                 *     }
+                 */
+                "application/json": components["schemas"]["FailedBatch"];
+            };
+        };
+        responses: {
+            /** @description The failure is counted. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MemberLease"];
+                };
+            };
+        };
+    };
+    parkBatch: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+                /**
+                 * @description The member's name.
+                 * @example n1-http-5be0c1d2a4f7e93b6a08c47d
+                 */
+                member: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "batch": 1
+                 *     }
+                 */
+                "application/json": components["schemas"]["FailedBatch"];
+            };
+        };
+        responses: {
+            /** @description The member will park the events. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MemberLease"];
+                };
+            };
+        };
+    };
+    renewLease: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+                /**
+                 * @description The member's name.
+                 * @example n1-http-5be0c1d2a4f7e93b6a08c47d
+                 */
+                member: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                /**
+                 * @example {
+                 *       "batch": 1
+                 *     }
+                 */
+                "application/json": components["schemas"]["CurrentBatch"];
+            };
+        };
+        responses: {
+            /** @description The batch is still this member's. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MemberLease"];
+                };
+            };
+        };
+    };
+    leaveGroup: {
+        parameters: {
+            query?: {
+                /** @description The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`. */
+                id?: string;
+                /** @description The request's timeout: `1500ms`, `2s`, or a number of milliseconds. */
+                timeout?: string;
+            };
+            header?: {
+                /** @description Like `timeout`, which takes precedence. */
+                "X-Request-Timeout"?: string;
+            };
+            path: {
+                /**
+                 * @description The group's name, percent-encoded.
+                 * @example billing
+                 */
+                name: string;
+                /**
+                 * @description The member's name.
+                 * @example n1-http-5be0c1d2a4f7e93b6a08c47d
+                 */
+                member: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The member has left. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["MemberLease"];
                 };
             };
         };

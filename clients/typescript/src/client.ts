@@ -2,6 +2,7 @@
 
 import { invalid } from "./errors.js";
 import { decodeContent, type EventType, type NewEvent, type RecordedEvent } from "./events.js";
+import { type BatchContext, type ConsumeOptions, type EventContext, Worker } from "./groups.js";
 import * as reads from "./reads.js";
 import type { Schemas } from "./routes.js";
 import { type SubscribeOptions, Subscription } from "./subscription.js";
@@ -106,6 +107,27 @@ export class Client {
   /** Follows events as they commit. After a failure it resumes at another node, without a gap or a repeat. */
   subscribe<E extends EventType = EventType>(options: SubscribeOptions = {}): Subscription<E> {
     return new Subscription(this.#transport, options);
+  }
+
+  /**
+   * Joins a consumer group, and handles its events one at a time, at least once. An event whose handler
+   * throws is delivered again. The call returns after `options.signal` has aborted.
+   */
+  consume<E extends EventType = EventType>(
+    group: string,
+    handler: (event: RecordedEvent<E>, context: EventContext) => unknown,
+    options: ConsumeOptions = {},
+  ): Promise<void> {
+    return new Worker(this.#transport, group, { perEvent: handler }, options).run();
+  }
+
+  /** Like `consume`, with one call for each batch. A batch that keeps failing is split. */
+  consumeBatches<E extends EventType = EventType>(
+    group: string,
+    handler: (events: RecordedEvent<E>[], context: BatchContext) => unknown,
+    options: ConsumeOptions = {},
+  ): Promise<void> {
+    return new Worker(this.#transport, group, { perBatch: handler }, options).run();
   }
 
   /** Describes a stream. It throws `NotFoundError` if there is none. */

@@ -80,8 +80,6 @@ export class ConditionFailedError extends RejectedError {}
 export class TimerFiredError extends RejectedError {}
 /** The mark is at or past the requested position, or has a higher generation. */
 export class MarkRefusedError extends RejectedError {}
-/** A group's handler used up its attempts on the event in `details`. */
-export class HandlerFailedError extends RejectedError {}
 
 /** Another writer appended first. Read the stream and decide again. */
 export class WrongExpectedVersionError extends RejectedError {
@@ -96,7 +94,12 @@ export class WrongExpectedTagError extends RejectedError {
 /** Events were deleted before this reader reached them. */
 export class EventsDeletedError extends RejectedError {}
 
-const CLASSES = new Map<ErrorCode, typeof RejectedError>([
+/** A group's handler used up its attempts on the event in `details`. `cause` is what it threw last. */
+export class HandlerFailedError extends AllsourceError {
+  readonly definite = false;
+}
+
+const CLASSES = new Map<ErrorCode, typeof RejectedError | typeof HandlerFailedError>([
   ["access_denied", AccessDeniedError],
   ["condition_failed", ConditionFailedError],
   ["disk_full", UnavailableError],
@@ -122,12 +125,12 @@ const CLASSES = new Map<ErrorCode, typeof RejectedError>([
 ]);
 
 /**
- * The error for a node's error body. One that is not definite counts as unavailability, which is true of a
+ * The error for a node's error body. A failure of the node counts as unavailability, which is true of a
  * read. The transport turns it into an `OutcomeUnknownError` for a write.
  */
-export function errorFromBody(body: Schemas["Error"], status?: number): RejectedError {
+export function errorFromBody(body: Schemas["Error"], status?: number): AllsourceError {
   const { error: code, message, definite, ...details } = body;
-  const kind = !definite || status === 503 ? UnavailableError : (CLASSES.get(code) ?? RejectedError);
+  const kind = CLASSES.get(code) ?? (!definite || status === 503 ? UnavailableError : RejectedError);
   return new kind(code, message, details);
 }
 
@@ -136,5 +139,9 @@ export function invalid(message: string, cause?: unknown): InvalidRequestError {
 }
 
 export function messageOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+  try {
+    return error instanceof Error ? error.message : String(error);
+  } catch {
+    return "an object without a text"; // a handler can throw anything
+  }
 }

@@ -3,12 +3,12 @@
  * be true of all of them: after an attempt that may have arrived, most rejections no longer prove anything.
  */
 
-import { errorFromBody, messageOf, RejectedError, UnavailableError } from "./errors.js";
+import { type AllsourceError, errorFromBody, messageOf, RejectedError, UnavailableError } from "./errors.js";
 import { parseJson } from "./json.js";
 import type { Schemas } from "./routes.js";
 
 export interface Failure {
-  error: RejectedError;
+  error: AllsourceError;
   /** Whether the attempt certainly had no effect. */
   definite: boolean;
   /** What can help: nothing, another node, or only waiting, as for a rate limit. */

@@ -22,6 +22,7 @@ export {
   WrongExpectedVersionError,
 } from "./errors.js";
 export type { EventType, NewEvent, Query, RecordedEvent, Time } from "./events.js";
+export { type BatchContext, type ConsumeOptions, type EventContext, Park } from "./groups.js";
 export { newEventId } from "./ids.js";
 export type {
   ConsistencyOptions,

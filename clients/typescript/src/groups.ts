@@ -1,0 +1,313 @@
+/** A worker of a consumer group. A node runs its member, and the worker fetches and settles its batches. */
+
+import {
+  AllsourceError,
+  type CallOptions,
+  type ErrorCode,
+  HandlerFailedError,
+  invalid,
+  messageOf,
+  UnavailableError,
+} from "./errors.js";
+import {
+  decodeEvent,
+  type EventFilter,
+  type EventType,
+  encodeTime,
+  prefixes,
+  type RecordedEvent,
+  rejectUnknown,
+  type Time,
+} from "./events.js";
+import type { Input, Schemas } from "./routes.js";
+import type { Transport } from "./transport.js";
+import { backoffMs, within } from "./waiting.js";
+
+export interface ConsumeOptions extends EventFilter, CallOptions {
+  /** Stops the worker: it finishes its batch and leaves the group, and then the call returns. */
+  signal?: AbortSignal | undefined;
+  /** Where a new group starts: `"start"`, which is the default, `"end"`, or a time. */
+  from?: Time | undefined;
+  /** One member handles all partitions, with causes before effects. */
+  ordered?: boolean | undefined;
+  /** Also deliver an event for each truncation, deletion and erasure. */
+  notices?: boolean | undefined;
+  /** The most events in a batch. The default is 100. */
+  batch?: number | undefined;
+  /** How often an event is delivered before `poison` applies. The default is 5. */
+  attempts?: number | undefined;
+  /** The delay after the first failure, 100 by default. It doubles up to `backoffMaxMs`, 30000 by default. */
+  backoffMs?: number | undefined;
+  backoffMaxMs?: number | undefined;
+  /** After the last attempt, `"stop"`, the default, throws `HandlerFailedError`. `"park"` continues. */
+  poison?: "stop" | "park" | undefined;
+  /** At deleted events, `"skip"`, the default, gives a warning. `"raise"` throws `EventsDeletedError`. */
+  onDeleted?: "skip" | "raise" | undefined;
+  /** How long the group waits for a worker that has crashed or blocks its thread. The default is 10000. */
+  leaseMs?: number | undefined;
+  /** Is told of failed attempts, deleted events and outages. The default is `console.warn`. */
+  onWarning?: ((message: string) => void) | undefined;
+}
+
+interface Delivery {
+  /** Aborts when the worker has lost the batch, which another member may already be handling. */
+  signal: AbortSignal;
+  /** Counts from 1. */
+  attempt: number;
+}
+
+export interface EventContext extends Delivery {
+  /** A fencing token, which is higher than that of every earlier holder of the event's partition. */
+  generation: number;
+}
+
+export interface BatchContext extends Delivery {
+  /** The fencing token of each partition in the batch. */
+  claims: readonly { partition: number; generation: number }[];
+}
+
+export type Handler<E extends EventType> =
+  | { perEvent: (event: RecordedEvent<E>, context: EventContext) => unknown }
+  | { perBatch: (events: RecordedEvent<E>[], context: BatchContext) => unknown };
+
+/** A handler throws this to park its event, or its whole batch, without further attempts. */
+export class Park extends Error {
+  override readonly name = "Park";
+}
+
+type Batch = Schemas["FetchedBatch"] & { batch: number };
+type Member = { path: { name: string; member: string }; leaseMs: number };
+
+/** Shorter than a node's default, because a node that hangs is noticed only after this time. */
+const WAIT_MS = 5000;
+const HEARTBEAT_MAX_MS = 2000;
+const ERROR_LENGTH_MAX = 1000;
+
+export class Worker<E extends EventType> {
+  readonly #transport: Transport;
+  readonly #group: string;
+  readonly #handler: Handler<E>;
+  readonly #options: ConsumeOptions;
+  #lastFailure: unknown;
+
+  constructor(transport: Transport, group: string, handler: Handler<E>, options: ConsumeOptions) {
+    this.#transport = transport;
+    this.#group = group;
+    this.#handler = handler;
+    this.#options = options;
+  }
+
+  async run(): Promise<void> {
+    if (typeof Object.values(this.#handler)[0] !== "function")
+      throw invalid("the handler must be a function");
+    const { signal, timeoutMs } = this.#options;
+    let member: Member | undefined;
+    try {
+      member = await this.#join(); // only this request gives up during an outage
+      for (let rejoins = 0; !signal?.aborted; ) {
+        const current: Member = member;
+        try {
+          await this.#next(current);
+          rejoins = 0;
+        } catch (error) {
+          if (hasCode(error, "member_gone")) {
+            this.#warn(error);
+            await within(backoffMs(rejoins++), signal);
+            member = await this.#persist(() => this.#join(current.path.member));
+          } else if (error instanceof UnavailableError || hasCode(error, "batch_lost")) this.#warn(error);
+          else throw error;
+        }
+      }
+    } catch (error) {
+      if (error instanceof HandlerFailedError) error.cause = this.#lastFailure;
+      if (!signal?.aborted || error !== signal.reason) throw error;
+    } finally {
+      if (member) {
+        await this.#transport
+          .request(
+            "DELETE /v1/groups/{name}/members/{member}",
+            { path: member.path },
+            { timeoutMs, holdMs: 0 },
+          )
+          .catch((error: unknown) => hasCode(error, "member_gone") || this.#warn(error));
+      }
+    }
+  }
+
+  async #join(replaces?: string): Promise<Member> {
+    const { signal, timeoutMs } = this.#options;
+    const [name, body] = [this.#group, joinBody(this.#options, replaces)];
+    const { member, lease_ms } = await this.#transport.request(
+      "POST /v1/groups/{name}/members",
+      { path: { name }, body },
+      { signal, timeoutMs, holdMs: 0 },
+    );
+    return { path: { name, member }, leaseMs: lease_ms };
+  }
+
+  /** Fetches, handles and settles one batch. */
+  async #next(member: Member): Promise<void> {
+    const { signal, timeoutMs } = this.#options;
+    const { path } = member;
+    const fetched = await this.#persist(() =>
+      this.#transport.request(
+        "POST /v1/groups/{name}/members/{member}/fetch",
+        { path, query: { wait: `${WAIT_MS}ms` } },
+        { signal, timeoutMs, holdMs: WAIT_MS },
+      ),
+    );
+    for (const warning of fetched.warnings) this.#warn(warning);
+    const { batch } = fetched;
+    if (batch === null) return;
+    const failure = await this.#handle(member, { ...fetched, batch });
+    const options = { timeoutMs, holdMs: 0 };
+    await this.#persist(() => {
+      if (!failure)
+        return this.#transport.request(
+          "POST /v1/groups/{name}/members/{member}/ack",
+          { path, body: { batch } },
+          options,
+        );
+      const route =
+        failure.error instanceof Park
+          ? "POST /v1/groups/{name}/members/{member}/park"
+          : "POST /v1/groups/{name}/members/{member}/retry";
+      return this.#transport.request(
+        route,
+        { path, body: { batch, index: failure.index, error: describe(failure.error) } },
+        options,
+      );
+    });
+  }
+
+  /** Runs the handler, and returns its failure. Throws if the batch is lost. */
+  async #handle(member: Member, { batch, attempt, claims, events }: Batch) {
+    const lease = new Lease(this.#transport, member, batch);
+    const { signal } = lease;
+    const decoded = events.map((event) => decodeEvent<E>(event));
+    let index: number | undefined;
+    try {
+      if ("perBatch" in this.#handler) {
+        await this.#handler.perBatch(decoded, { signal, attempt, claims });
+        return undefined;
+      }
+      const generations = new Map(claims.map((claim) => [claim.partition, claim.generation]));
+      for (const [at, event] of decoded.entries()) {
+        index = at;
+        await lease.renewIfOverdue();
+        signal.throwIfAborted();
+        await this.#handler.perEvent(event, {
+          signal,
+          attempt,
+          generation: generations.get(event.partition) ?? 0,
+        });
+      }
+      return undefined;
+    } catch (error) {
+      signal.throwIfAborted();
+      this.#lastFailure = error;
+      return { error, index };
+    } finally {
+      lease.end();
+    }
+  }
+
+  /** Repeats a request for as long as the cluster is unavailable, and the worker is not stopped. */
+  async #persist<T>(send: () => Promise<T>): Promise<T> {
+    const { signal } = this.#options;
+    for (let failures = 0; ; failures++) {
+      try {
+        return await send();
+      } catch (error) {
+        if (!(error instanceof UnavailableError) || signal?.aborted) throw error;
+        this.#warn(error);
+      }
+      await within(backoffMs(failures), signal);
+    }
+  }
+
+  #warn(problem: unknown): void {
+    const { onWarning = console.warn } = this.#options;
+    onWarning(typeof problem === "string" ? problem : `group ${this.#group}: ${messageOf(problem)}`);
+  }
+}
+
+/** Sends heartbeats while a batch is handled. `signal` aborts when one fails. */
+class Lease {
+  readonly #lost = new AbortController();
+  readonly #ended = new AbortController();
+  readonly signal = this.#lost.signal;
+  readonly #send: () => Promise<unknown>;
+  readonly #intervalMs: number;
+  readonly #timer: ReturnType<typeof setInterval>;
+  #renewedAt = performance.now();
+  #renewal: Promise<void> | undefined;
+
+  constructor(transport: Transport, { path, leaseMs }: Member, batch: number) {
+    this.#intervalMs = Math.min(leaseMs / 4, HEARTBEAT_MAX_MS);
+    const options = { signal: this.#ended.signal, timeoutMs: leaseMs - this.#intervalMs, holdMs: 0 };
+    this.#send = () =>
+      transport.request(
+        "POST /v1/groups/{name}/members/{member}/heartbeat",
+        { path, body: { batch } },
+        options,
+      );
+    this.#timer = setInterval(() => this.#renew(), this.#intervalMs);
+  }
+
+  /** Timers do not run between the calls of a handler that never waits. */
+  renewIfOverdue(): Promise<void> | undefined {
+    return performance.now() - this.#renewedAt > 2 * this.#intervalMs ? this.#renew() : undefined;
+  }
+
+  end(): void {
+    clearInterval(this.#timer);
+    this.#ended.abort();
+  }
+
+  #renew(): Promise<void> {
+    this.#renewal ??= this.#send().then(
+      () => {
+        this.#renewedAt = performance.now();
+        this.#renewal = undefined;
+      },
+      (error: unknown) => {
+        if (!this.#ended.signal.aborted) this.#lost.abort(error);
+      },
+    );
+    return this.#renewal;
+  }
+}
+
+function joinBody(options: ConsumeOptions, replaces: string | undefined): Input<Schemas["JoinGroup"]> {
+  const { prefix, types, notTypes, notices, ordered, from, batch, attempts, poison, ...more } = options;
+  const { backoffMs, backoffMaxMs, onDeleted, leaseMs, signal, timeoutMs, onWarning, ...others } = more;
+  rejectUnknown("the worker's options", others);
+  return {
+    prefixes: prefixes(options),
+    types,
+    not_types: notTypes,
+    notices,
+    ordered,
+    from: encodeTime(from),
+    batch,
+    attempts,
+    backoff_ms: backoffMs,
+    backoff_max_ms: backoffMaxMs,
+    poison,
+    on_deleted: onDeleted,
+    lease_ms: leaseMs,
+    replaces,
+  };
+}
+
+function hasCode(error: unknown, code: ErrorCode): boolean {
+  return error instanceof AllsourceError && error.code === code;
+}
+
+/** The text that the group stores. A node rejects a lone surrogate, which the cut can also leave. */
+function describe(error: unknown): string {
+  const text =
+    error instanceof Error && !(error instanceof Park) ? `${error.name}: ${error.message}` : messageOf(error);
+  return text.slice(0, ERROR_LENGTH_MAX).replace(/\p{Surrogate}/gu, "\ufffd");
+}

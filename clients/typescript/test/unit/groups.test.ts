@@ -1,0 +1,186 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+import {
+  AccessDeniedError,
+  HandlerFailedError,
+  InvalidRequestError,
+  Park,
+  UnavailableError,
+} from "../../src/index.js";
+import { busy, failure, hang, ok, type Reply, refusal, reset, scripted, stored } from "../fake.js";
+
+const joined = (member: string, lease_ms = 60_000) => ok({ member, lease_ms }, 201);
+const done = ok({});
+const claims = [{ partition: 0, generation: 9 }];
+const batch = (number: number, ...versions: number[]) =>
+  ok({ batch: number, attempt: 1, claims, warnings: [], events: versions.map((version) => stored(version)) });
+
+/** A worker's cluster. Each action has its replies, and the worker is stopped when the fetches run out. */
+function cluster(replies: Record<string, Reply[]>) {
+  const stop = new AbortController();
+  const log: string[] = [];
+  const warnings: string[] = [];
+  const { client } = scripted([
+    (request) => {
+      const [member, action = request.method === "DELETE" ? "leave" : "join"] = request.path
+        .split("/")
+        .slice(5);
+      if (action !== "heartbeat")
+        log.push(
+          [action, member, ...Object.values(request.json ?? {})]
+            .filter((part) => part !== undefined)
+            .join(" "),
+        );
+      const reply = replies[action]?.shift();
+      if (!reply && action === "fetch") stop.abort();
+      return (reply ?? (action === "fetch" ? hang : action === "join" ? joined("m1") : done))(request);
+    },
+  ]);
+  const options = { signal: stop.signal, onWarning: (text: string) => warnings.push(text) };
+  return { client, log, stop, warnings, options };
+}
+
+test("a worker reports the event that failed, and handles none after it", async () => {
+  const { client, log, options } = cluster({ fetch: [batch(1, 1, 2, 3), batch(2, 4, 5), batch(3, 6)] });
+  const seen: number[] = [];
+  await client.consume(
+    "g",
+    ({ version }, { generation }) => {
+      seen.push(version * generation);
+      if (version === 2) throw new TypeError("half an emoji: \ud83d");
+      if (version === 4) throw new Park("bad data");
+    },
+    options,
+  );
+  assert.deepEqual(seen, [9, 18, 36, 54]);
+  const settled = log.filter((line) => !line.startsWith("fetch"));
+  assert.deepEqual(settled, [
+    "join",
+    "retry m1 1 1 TypeError: half an emoji: \ufffd",
+    "park m1 2 0 bad data",
+    "ack m1 3",
+    "leave m1",
+  ]);
+});
+
+test("a batch handler's failure names no event, whatever it throws", async () => {
+  const { client, log, options } = cluster({ fetch: [batch(1, 1, 2)] });
+  await client.consumeBatches("g", () => Promise.reject(Object.create(null)), options);
+  assert.match(log[2] ?? "", /^retry m1 1 \D/);
+});
+
+test("a stopped worker finishes its batch, and leaves", async () => {
+  const { client, log, stop, options } = cluster({ fetch: [batch(1, 1, 2), batch(2, 3)] });
+  const aborted: boolean[] = [];
+  await client.consume(
+    "g",
+    (_, { signal }) => {
+      stop.abort();
+      aborted.push(signal.aborted);
+    },
+    options,
+  );
+  assert.deepEqual(
+    [aborted, log],
+    [
+      [false, false],
+      ["join", "fetch m1", "ack m1 1", "leave m1"],
+    ],
+  );
+});
+
+test("a lost batch aborts its handler, and is not settled", async () => {
+  const heartbeat = [done, refusal(409, "batch_lost")];
+  const { client, log, options } = cluster({
+    join: [joined("m1", 1000)],
+    fetch: [batch(1, 1, 2)],
+    heartbeat,
+  });
+  const seen: number[] = [];
+  await client.consume(
+    "g",
+    async ({ version }, { signal }) => {
+      seen.push(version);
+      await once(signal, "abort");
+    },
+    options,
+  );
+  assert.deepEqual([seen, log], [[1], ["join", "fetch m1", "fetch m1", "leave m1"]]);
+});
+
+test("a handler is aborted when no heartbeat gets through within the lease", async () => {
+  const { client, options } = cluster({
+    join: [joined("m1", 200)],
+    fetch: [batch(1, 1)],
+    heartbeat: Array(20).fill(hang),
+  });
+  let reason: unknown;
+  await client.consume(
+    "g",
+    async (_, { signal }) => {
+      await once(signal, "abort");
+      reason = signal.reason;
+    },
+    options,
+  );
+  assert(reason instanceof UnavailableError);
+});
+
+test("a handler that never waits does not starve the heartbeats", async () => {
+  const heartbeat = [done];
+  const { client, options } = cluster({ join: [joined("m1", 400)], fetch: [batch(1, 1, 2)], heartbeat });
+  const pending: number[] = [];
+  await client.consume(
+    "g",
+    ({ version }) => {
+      pending.push(heartbeat.length);
+      if (version === 1) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 210);
+    },
+    options,
+  );
+  assert.equal(pending[1], 0);
+});
+
+test("a worker outlasts an outage, repeats its ack, and replaces a member that is gone", async () => {
+  const { client, log, warnings, options } = cluster({
+    join: [joined("m1"), busy, busy, busy, joined("m2")],
+    fetch: [
+      batch(1, 1),
+      refusal(410, "member_gone"),
+      ok({ batch: null, warnings: ["2 events were deleted"] }),
+    ],
+    ack: [reset, refusal(504, "outcome_unknown"), busy, busy, busy, done],
+  });
+  let calls = 0;
+  await client.consume("g", () => calls++, options);
+  const steps = log.filter((line, index) => line !== log[index - 1]);
+  assert.deepEqual(steps, ["join", "fetch m1", "ack m1 1", "fetch m1", "join m1", "fetch m2", "leave m2"]);
+  assert.deepEqual([calls, warnings.length, warnings.at(-1)], [1, 4, "2 events were deleted"]);
+});
+
+test("permanent errors end the worker, and so does an outage before it has joined", async () => {
+  const bug = new Error("bug");
+  const failing = cluster({ fetch: [batch(1, 1), refusal(409, "handler_failed", { definite: false })] });
+  const error = await failure(
+    failing.client.consume("g", () => Promise.reject(bug), failing.options),
+    HandlerFailedError,
+  );
+  assert.equal(error.cause, bug);
+  const denied = cluster({ fetch: [refusal(403, "access_denied")] });
+  await failure(
+    denied.client.consume("g", () => {}, denied.options),
+    AccessDeniedError,
+  );
+  assert.equal(denied.log.at(-1), "leave m1");
+  const { client } = scripted([busy]);
+  await failure(
+    client.consume("g", () => {}),
+    UnavailableError,
+  );
+  await failure(
+    client.consume("g", () => {}, { prefixes: ["a"] } as never),
+    InvalidRequestError,
+  );
+  await failure(client.consume("g", {} as never), InvalidRequestError);
+});
