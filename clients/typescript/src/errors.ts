@@ -52,7 +52,10 @@ export class OutcomeUnknownError<Result = unknown> extends AllsourceError {
     this.#retry = retry;
   }
 
-  /** Sends the same write again, with the same ids. The outcome covers the earlier attempts too. */
+  /**
+   * Sends the same write again, with the same ids. The outcome covers the earlier attempts too. A removal
+   * of a whole stream without an exact `expectedVersion` also removes what was appended since.
+   */
   retry(options: CallOptions = {}): Promise<Result> {
     return this.#retry(options);
   }

@@ -17,8 +17,8 @@ export interface Failure {
   waitMs: number;
 }
 
-/** The codes of a node that is not meant for this client, while others may be. */
-const WRONG_NODE = new Set(["wrong_cluster", "host_refused", "tls_needed"]);
+/** The codes of a node that cannot serve this client, such as an older one, while others may. */
+const WRONG_NODE = new Set(["wrong_cluster", "host_refused", "tls_needed", "no_such_route"]);
 /** The codes with which Node.js reports a TLS handshake that cannot succeed. */
 const TLS_REFUSED = /CERT|^UNABLE_TO_|^ERR_SSL_(WRONG_VERSION_NUMBER|TLSV1_ALERT_UNKNOWN_CA)$/;
 

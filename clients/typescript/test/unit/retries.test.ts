@@ -159,6 +159,11 @@ test("each node of another cluster is asked once", async () => {
   assert.deepEqual([nodes(), sent[0]?.headers["x-allsource-founding-id"]], ["abc", "f1"]);
 });
 
+test("during an upgrade, a node that lacks a route is passed over", async () => {
+  const { client, nodes } = scripted([refusal(404, "no_such_route"), ok({ events: [], next_from: null })]);
+  assert.deepEqual([await client.readAll().toArray(), nodes()], [[], "ab"]);
+});
+
 test("an aborted write is unknown only if it was sent", async () => {
   const stop = new AbortController();
   const { client, nodes } = scripted([
