@@ -42,6 +42,9 @@ Record = Callable[[int | None], Awaitable[None]]
 QUOTED_MIN = 8
 """The length from which a part of a value counts as a quotation."""
 PLACEHOLDER = "[event data]"
+INLINE_BYTES_MAX = 4096
+"""A larger event is searched for quotations in a thread. A megabyte takes seconds, and the event loop may
+be that of a node."""
 
 
 class LastAttempt(Exception):
@@ -198,7 +201,11 @@ class Attempts:
         """Handle a parked event, and record that. Returns False if it failed again. Raises as `handle`
         does."""
         table = self._table
-        error = await self._attempt([event], is_replay=True)
+        try:
+            error = await self._attempt([event], is_replay=True)
+        except RetryAbandoned:
+            await self._parking.replay_abandoned(event)
+            raise
         if error is not None and not (table is not None and await table.is_replayed(event)):
             return False
         if table is None:
@@ -280,7 +287,7 @@ class Attempts:
             await table.move_past(event)
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
-        stored = repr(error) if isinstance(error, HandlerFailed) else without_data(repr(error), event)
+        stored = repr(error) if isinstance(error, HandlerFailed) else await _redact(repr(error), event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
             attempts, parks = error.attempts, parks or error.parks
@@ -312,6 +319,12 @@ def _is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
+async def _redact(text: str, event: Event) -> str:
+    if len(event.data) + len(event.metadata) <= INLINE_BYTES_MAX:
+        return without_data(text, event)
+    return await asyncio.to_thread(without_data, text, event)
+
+
 def without_data(text: str, event: Event) -> str:
     """The start of `text`, with a placeholder for each quotation of the event's data or metadata.
 
@@ -319,14 +332,20 @@ def without_data(text: str, event: Event) -> str:
     comparing text, so short values and values that the handler has transformed stay.
     """
     text = text[: ERROR_CHARACTERS_MAX + QUOTED_MIN]
+    pieces = set(_pieces_of(text))
     values = {value for raw in (event.data, event.metadata) for value in _values_in(raw)}
     known = "\0".join({form for value in values for form in _forms_of(value) if len(form) >= QUOTED_MIN})
+    quoted_pieces = {piece for piece in _pieces_of(known) if piece in pieces}
     is_quoted = [False] * len(text)
-    for at in range(len(text) - QUOTED_MIN + 1):
-        if text[at : at + QUOTED_MIN] in known:
+    for at, piece in enumerate(_pieces_of(text)):
+        if piece in quoted_pieces:
             is_quoted[at : at + QUOTED_MIN] = [True] * QUOTED_MIN
     runs = groupby(range(min(len(text), ERROR_CHARACTERS_MAX)), is_quoted.__getitem__)
     return "".join(PLACEHOLDER if quoted else "".join(text[at] for at in run) for quoted, run in runs)
+
+
+def _pieces_of(text: str) -> Iterator[str]:
+    return (text[at : at + QUOTED_MIN] for at in range(len(text) - QUOTED_MIN + 1))
 
 
 def _values_in(raw: bytes) -> Iterator[str]:

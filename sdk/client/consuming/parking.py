@@ -70,6 +70,8 @@ class Parking:
         self._given_up = given_up
         self._mark = mark
         self._writing = asyncio.Lock()
+        self._begun = 0
+        """The position of the last event whose replay has begun."""
         self.links = links
         self.by_stream: dict[str, dict[int, None]] = {}
         """Positions of events that wait for a replay, by their stream, in order."""
@@ -228,6 +230,15 @@ class Parking:
     async def replay_begins(self, event: Event) -> None:
         """Record that a parked event goes to the handler, which may crash this process."""
         await self._write(REPLAY_BEGUN, event.position, {"stream": event.stream})
+        self._begun = event.position
+
+    async def replay_abandoned(self, event: Event) -> None:
+        """Ask the next member for a replay that has begun, because `replay_begins` has used up the
+        request."""
+        if self._begun == event.position:
+            self._begun = 0
+            async with self._writing:
+                await self._append(NewEvent.json(REPLAY_ASKED, {"stream": event.stream}))
 
     async def replayed(self, stream: str, position: int) -> None:
         """Record that a parked event was handled or dropped."""
