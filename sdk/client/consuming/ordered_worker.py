@@ -27,7 +27,7 @@ from allsource.client.consuming.store import Access, ConsumerStore
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
 from allsource.client.errors import PartitionLost
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventsDeleted, MarkRefused
+from allsource.storage.model.errors import AllsourceError, EventsDeleted, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import cut_mark, is_bookkeeping, skip_mark
 from allsource.storage.model.history import current_history
@@ -137,6 +137,12 @@ class OrderedWorker:
                 "group %s: this ordered member waits for partitions %s", self._options.group, late
             )
 
+    def _report_waiting(self, trouble: AllsourceError | None) -> None:
+        if trouble is None:
+            LOG.get().info("group %s: this ordered member continues", self._options.group)
+        else:
+            LOG.get().warning("group %s: %s", self._options.group, trouble.message)
+
     async def _follow(self) -> None:
         options, partitions = self._options, self._partitions
         cursor = {partition.source: partition.progress.position + 1 for partition in partitions}
@@ -146,6 +152,7 @@ class OrderedWorker:
             self._access.feed, selection, after=after, on_deleted=options.on_deleted
         )
         events.held_bytes_max = options.prefetch_bytes
+        events.on_waiting = lambda late: self._report_waiting(events.trouble)
         async with events:
             while (delivery := await unless_given_up(events.next_delivery(), self._given_up)) is not None:
                 for number, following in delivery.ends.items():
