@@ -43,10 +43,13 @@ class _WorkersLastAttempt(WorkerError, LastAttempt):
 
 @dataclass
 class _Reports:
-    """What the worker has reported about single events under one claim of a partition. The member knows
-    only whole calls, and repeats them."""
+    """What the worker has reported about the events of one partition in a call. The member knows only whole
+    calls, and repeats them or their parts."""
 
     generation: int
+    events: dict[int, Event]
+    """By position. A repeated call has the same objects, and a new claim reads new ones. Its generation
+    does not identify a claim, because a forced recovery can set it back."""
     handled: int = 0
     """The position up to which events are not delivered again."""
     failures: dict[int, int] = field(default_factory=dict)
@@ -63,7 +66,6 @@ class _Call:
     reports: dict[int, _Reports]
     """By partition."""
     attempt: int
-    is_replay: bool
     is_alone: bool
     """Whether it needs a batch of its own, because it may be the cause of a failure."""
     result: asyncio.Future[None]
@@ -109,12 +111,12 @@ class Batches:
 
     async def handle(self, events: list[Event], context: Context) -> None:
         """The member's handler."""
-        is_replay, attempt = isinstance(context, ReplayContext), context.attempt
+        attempt = context.attempt
         parts = context.parts if isinstance(context, BatchContext) else [context]
-        if is_replay:  # its event is before `handled`, and gets new attempts
-            reports = {context.partition: _Reports(context.generation)}
+        if isinstance(context, ReplayContext):  # its event is before `handled`, and gets new attempts
+            reports = {context.partition: _Reports(context.generation, {})}
         else:
-            reports = {part.partition: self._reports_of(part) for part in parts}
+            reports = {part.partition: self._reports_of(part, events) for part in parts}
         events = [event for event in events if event.position > reports[event.partition].handled]
         if not events:
             return
@@ -124,14 +126,15 @@ class Batches:
                 raise error.with_traceback(None)
             attempt = max(attempt, of_partition.failures.get(event.position, 0) + 1)
         result = asyncio.get_running_loop().create_future()
-        self._waiting.append(_Call(events, reports, attempt, is_replay, attempt > 1, result))
+        self._waiting.append(_Call(events, reports, attempt, attempt > 1, result))
         self._arrived()
         await result
 
-    def _reports_of(self, context: Context) -> _Reports:
+    def _reports_of(self, context: Context, events: list[Event]) -> _Reports:
+        own = {event.position: event for event in events if event.partition == context.partition}
         reports = self._reports.get(context.partition)
-        if reports is None or reports.generation != context.generation:
-            reports = self._reports[context.partition] = _Reports(context.generation)
+        if reports is None or reports.events.get(context.position) is not own[context.position]:
+            reports = self._reports[context.partition] = _Reports(context.generation, own)
         return reports
 
     def fetch(self) -> Batch | None:
@@ -200,7 +203,6 @@ class Batches:
             self._fail_whole(calls, reason)
         self.take_back()
         self._settled = number, outcome
-        self._forget_handled()
 
     def _count_failure(self, call: _Call, event: Event, reason: str, *, parks: bool) -> WorkerError:
         reports = call.reports[event.partition]
@@ -217,16 +219,8 @@ class Batches:
         if len(calls) == 1:
             calls[0].result.set_exception(WorkerError(reason))
 
-    def _forget_handled(self) -> None:
-        for reports in self._reports.values():
-            for position in [each for each in reports.failures if each <= reports.handled]:
-                del reports.failures[position]
-                reports.last_attempts.pop(position, None)
-
-    def abandon(self, is_releasing: Callable[[int], bool], *, also_replays: bool = False) -> None:
-        """Leave to the next member the waiting calls of the partitions that are being released. A replay is
-        not requested again, so it is worth waiting for."""
+    def abandon(self, is_releasing: Callable[[int], bool]) -> None:
+        """Leave to the next member the waiting calls of the partitions that are being released."""
         for call in self._waiting:
-            is_wanted = call.is_replay and not also_replays
-            if not (is_wanted or call.result.done()) and any(map(is_releasing, call.reports)):
+            if not call.result.done() and any(map(is_releasing, call.reports)):
                 call.result.set_exception(RetryAbandoned())

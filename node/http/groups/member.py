@@ -1,8 +1,9 @@
 """A member of a consumer group that this node runs for an HTTP worker.
 
 It is the Python client's `Consumer` with the worker's grants, so it claims, fences, retries and parks as
-that one does. It lives while the worker renews its lease. A lease that runs out during a batch ends the
-member as a crash would: it stores nothing more, so its successor finds the unfinished attempt.
+that one does. It lives while the worker renews its lease. If the lease runs out during a batch, or the
+worker replaces the member then, it ends as in a crash: it stores nothing more, so its successor finds the
+unfinished attempt.
 """
 
 from __future__ import annotations
@@ -118,6 +119,11 @@ class HostedMember:
         self._admission.is_closed, self._admission.passes_heartbeats = True, not is_silent
         self.leave()
 
+    def end_without_worker(self) -> None:
+        """The worker is silent or has joined again. A batch that it has not settled may have crashed it."""
+        if not self.is_ending:
+            (self.kill if self.batches.is_out else self.leave)()
+
     async def _consume(self) -> None:
         log = logging.Logger(self.name)  # not registered, so it is freed with the member
         log.addHandler(self.warnings)
@@ -133,7 +139,7 @@ class HostedMember:
                 self._abandon_released()
                 await pause(POLL_S, self._ending)
                 if self._now() >= self._expires:
-                    (self.kill if self.batches.is_out else self.leave)()
+                    self.end_without_worker()
                 elif self._now() - self._store.coordinator_heard > SESSION_S and not self._work.done():
                     self.leave()
             await self._stop_consumer()
@@ -148,5 +154,5 @@ class HostedMember:
         self.batches.take_back()
         end = self._now() + STOPPING_S
         while not (self._admission.is_closed or self._work.done()) and self._now() < end:
-            self.batches.abandon(lambda partition: True, also_replays=True)
+            self.batches.abandon(lambda partition: True)
             await asyncio.wait([self._work], timeout=POLL_S / 4)

@@ -70,6 +70,8 @@ WAIT = "20s"
 """Less than the time after which proxies and HTTP libraries usually give up."""
 FORWARDED_HEADER = "X-Allsource-Forwarded"
 """Marks a request that must not be forwarded again."""
+REPLACED_HEADER = "X-Allsource-Replaced"
+"""Marks a node's request to end a member whose worker has joined again."""
 
 _MEMBER = re.compile(schemas.MEMBER["pattern"])
 _PASSED_ON = ("Content-Type", "Accept", CLOCK_HEADER)
@@ -151,6 +153,8 @@ class WorkerRoutes:
                 await asyncio.wait([ending], timeout=REPLACING_S if self._is_up(node) else 0)
                 await store.beat(group, body.replaces, leaves=True)  # the next claims fence it
             caller.check_again()
+            if request.transport is None:  # nobody would fetch from the member's partitions
+                raise MemberGone("the worker has disconnected before its member started")
             member = self._start(caller, admission, options, body.lease_ms)
             later = undo.pop_all()
         member.task.add_done_callback(lambda _: later.close())
@@ -219,7 +223,7 @@ class WorkerRoutes:
         await check_empty(request)
 
         async def leave(member: HostedMember) -> web.Response:
-            await _stop(member)
+            await _stop(member, is_replaced=REPLACED_HEADER in request.headers)
             return respond(request, _lease(member))
 
         return await self._at(request, target, leave, STOPPING_S)
@@ -275,13 +279,14 @@ class WorkerRoutes:
         come back and hold partitions for the rest of its lease."""
         if node == self.node or self.peers is None:
             with suppress(MemberGone):
-                await _stop(self._member(group, name))
+                await _stop(self._member(group, name), is_replaced=True)
             return
         target = f"/v1/groups/-/members/{name}?id={quote(group, safe='')}"
+        headers = {FORWARDED_HEADER: self.node, REPLACED_HEADER: "true"}
         while True:
             with suppress(aiohttp.ClientError, OSError):
                 async with asyncio.timeout(2 * STOPPING_S):
-                    if await self.peers.send(node, "DELETE", target, b"", {FORWARDED_HEADER: self.node}):
+                    if await self.peers.send(node, "DELETE", target, b"", headers):
                         return
             await asyncio.sleep(REPLACING_S)
 
@@ -417,6 +422,6 @@ def _fail(batches: Batches, body: shapes.FailedBatch, outcome: Outcome) -> None:
     batches.settle(body.batch, outcome, None if body.index is UNSET else body.index, reason)
 
 
-async def _stop(member: HostedMember) -> None:
-    member.leave()
+async def _stop(member: HostedMember, *, is_replaced: bool = False) -> None:
+    (member.end_without_worker if is_replaced else member.leave)()
     await asyncio.shield(member.task)

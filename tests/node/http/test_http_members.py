@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+import gc
+from collections import Counter, defaultdict
 from contextlib import asynccontextmanager
+from functools import partial
+from random import Random
 
 import aiohttp
 import msgpack
@@ -13,21 +16,30 @@ import pytest
 from allsource.client import (
     AccessDenied,
     AllsourceError,
+    Context,
+    Event,
     EventsDeleted,
     HandlerFailed,
     InvalidRequest,
     NewEvent,
     Overloaded,
 )
-from allsource.client.consuming import consumer, partition_worker
+from allsource.client.consuming import attempts, consumer, partition_worker
 from allsource.node.consumer_groups import coordinator
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import member as hosted
 from allsource.node.http.groups import workers
+from allsource.node.http.groups.batches import Batches
+from allsource.node.http.groups.store import ServiceStore
+from allsource.node.http.subscriptions.feed import ServiceFeed
+from allsource.storage.model.groups import REPLAY_BEGUN, parked_stream
+from allsource.storage.model.subscriptions import EventSource
+from allsource.storage.subscriptions import ordered as ordered_reads
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_workers import HttpWorker, call
 from tests.support.nodes import _quiet, running  # noqa: F401  # a fixture
+from tests.waiting import block_calls
 
 PARTITIONS = 4
 DEADLINE_S = 60
@@ -267,6 +279,96 @@ async def test_an_index_divides_a_batch_of_several_partitions(client, http):
     assert [one.stream for one in await until_parked(client, 1)] == [failed]
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("is_fetched", [False, True])
+async def test_a_member_that_leaves_passes_a_replay_on(client, http, ordered, is_fetched):
+    partition = (await fill(client, "s-1", 1, 2)).partition
+    member = await join(http, ordered=ordered)
+    await member.send("park", await member.next())
+    await until_parked(client, 2)
+    await client.group("g").replay()
+
+    async def has_begun():
+        links = await client.read_stream(parked_stream("g", partition, PARTITIONS))
+        return links.events[-1].type == REPLAY_BEGUN
+
+    await (member.next() if is_fetched else until(has_begun))
+    await member.leave()
+    assert await (await join(http, ordered=ordered)).take(2) == [1, 2]
+    await until_parked(client, 0)
+
+
+async def test_a_member_does_not_keep_the_events_that_it_has_parked(client, http):
+    member = await join(http)
+    for number in range(20):
+        await fill(client, f"s-{{one}}-{number}", number, kind="Parked")
+        await member.send("park", await member.next())
+    await until_parked(client, 20)
+    gc.collect()
+    assert sum(type(each) is Event and each.type == "Parked" for each in gc.get_objects()) < 10
+
+
+async def test_a_node_serves_while_it_removes_a_large_event_from_its_error(client, http, monkeypatch):
+    begun, go_on = block_calls(monkeypatch, attempts, "without_data")
+    await fill(client, "s-1", "x" * 100_000)
+    member = await join(http)
+    await member.send("park", await member.next())
+    assert await asyncio.to_thread(begun.wait, DEADLINE_S)
+    async with asyncio.timeout(DEADLINE_S / 2):
+        await fill(client, "t-1", 1)
+    go_on.set()
+    await until_parked(client, 1)
+
+
+async def test_a_new_claim_gets_all_its_events_even_with_the_same_generation():
+    """A forced recovery can lose a claim, and put other events at the positions that were handled."""
+    batches = Batches(100, 5, lambda: None)
+    for data in (b"lost", b"new"):
+        event = Event("s", 1, 0, 1, 0, bytes(16), "T", data, b"", 0)
+        call = asyncio.create_task(batches.handle([event], Context("g", 0, 1, 2, 1)))
+        await asyncio.sleep(0)
+        batch = batches.fetch()
+        assert batch.events == [event]
+        batches.settle(batch.number, "ack")
+        await call
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_random_outcomes_handle_or_park_each_event_once_and_in_order(client, http, seed):
+    random, ordered = Random(seed), seed % 2 == 1
+    streams = [f"s-{random.randrange(14)}" for _ in range(60)]
+    for number, stream in enumerate(streams):
+        await fill(client, stream, number)
+    allowed, size = random.choice([1, 2, 3]), random.choice([3, 10, 100])
+    member = await join(http, ordered=ordered, attempts=allowed, poison="park", batch=size)
+    handled, parked, failures = [], set(), Counter()
+    while len(handled) + len(parked) < len(streams):
+        numbers = data_of(fetched := await member.next())
+        assert len(numbers) <= size
+        assert fetched["attempt"] <= allowed
+        assert not {*handled, *parked} & set(numbers)
+        [outcome] = random.choices(["ack", "retry", "park"], [5, 5, 1])
+        if outcome != "ack" and random.random() < 0.7:
+            await member.send(outcome, fetched, index=(index := random.randrange(len(numbers))))
+            handled += numbers[:index]
+            failed = [numbers[index]]
+        else:
+            await member.send(outcome, fetched)
+            handled += numbers if outcome == "ack" else []
+            failed = numbers if outcome == "park" or (outcome, len(numbers)) == ("retry", 1) else []
+        failures.update(failed)
+        for number in failed:
+            if outcome == "park" or failures[number] == allowed:
+                parked |= {each for each in range(number, len(streams)) if streams[each] == streams[number]}
+    assert not ordered or handled == sorted(handled)
+    await until_parked(client, len(parked))
+    await client.group("g").replay()
+    handled += await member.take(len(parked))
+    for stream in set(streams):
+        expected = [number for number, each in enumerate(streams) if each == stream]
+        assert [number for number in handled if streams[number] == stream] == expected
+
+
 # -- members
 
 
@@ -297,10 +399,55 @@ async def test_the_successor_of_a_silent_worker_gets_its_batch(client, http, is_
     old = await silent.next()
     successor = await join(http, **({"replaces": silent.name} if is_replaced else {}))
     new = await successor.next()
-    assert data_of(new) == ([1, 2] if is_replaced else [1])  # after a crash, each suspect runs alone
+    assert data_of(new) == [1]  # after a crash, each suspect runs alone
     assert new["claims"][0]["generation"] > old["claims"][0]["generation"]
     with pytest.raises(MemberGone):
         await silent.send("ack", old)
+
+
+async def test_an_event_that_crashes_a_worker_is_isolated_although_it_replaces_its_members(client, http):
+    await fill(client, "s-{one}-good", "good")
+    await fill(client, "s-{one}-bad", "poison")
+    await fill(client, "s-{one}-good", "last")
+    options, crashes, handled = {"attempts": 2, "poison": "park"}, 0, []
+    member = await join(http, **options)
+    while "last" not in handled:
+        if "poison" in data_of(fetched := await member.next()):
+            crashes += 1
+            assert crashes <= 4
+            member = await join(http, replaces=member.name, **options)
+        else:
+            await member.send("ack", fetched)
+            handled += data_of(fetched)
+    assert handled[0] == "good"
+    assert [one.stream for one in await until_parked(client, 1)] == ["s-{one}-bad"]
+
+
+async def test_a_join_whose_worker_has_gone_starts_no_member(http, monkeypatch):
+    """Such a member would hold partitions for its whole lease."""
+    monkeypatch.setattr(workers, "MEMBERS_MAX", 1)
+    beat, steps = ServiceStore.beat, []
+
+    async def slow_beat(*arguments, **options):  # as during an election
+        if not steps:
+            steps.append("waits")
+            await until(partial(has, "gone"))
+            await beat(*arguments, **options)
+            return steps.append("continues")
+        return await beat(*arguments, **options)
+
+    async def has(step):
+        return step in steps
+
+    monkeypatch.setattr(ServiceStore, "beat", slow_beat)
+    joining = asyncio.create_task(join(http))
+    await until(partial(has, "waits"))
+    joining.cancel()
+    await asyncio.wait([joining])
+    await call(http, "GET", "/health/ready")  # by its response, the node has seen the connection close
+    steps.append("gone")
+    await until(partial(has, "continues"))
+    await join(http)
 
 
 async def test_a_fetch_whose_worker_has_gone_does_not_keep_the_member(client, http):
@@ -334,6 +481,22 @@ async def test_an_ordered_group_delivers_causes_first(client, http):
     with pytest.raises(InvalidRequest) as refused:
         await (await join(http)).next()
     assert refused.value.details["reason"] == "order_conflict"
+
+
+async def test_an_ordered_member_tells_its_worker_for_which_partition_it_waits(http, monkeypatch, caplog):
+    follow = ServiceFeed.follow
+
+    async def without_a_leader(feed, source, *arguments, **options):
+        if source == EventSource("partition", 3):
+            await asyncio.Event().wait()
+        return await follow(feed, source, *arguments, **options)
+
+    monkeypatch.setattr(ServiceFeed, "follow", without_a_leader)
+    monkeypatch.setattr(ordered_reads, "LATE_S", 0.05)
+    member = await join(http, ordered=True)
+    while not any("partition 3" in warning for warning in member.warnings):
+        assert (await member.fetch("10s"))["warnings"]
+    assert "partition 3" not in caplog.text
 
 
 async def test_a_member_with_a_narrower_filter_is_told_that_it_waits(client, http):
@@ -454,6 +617,20 @@ async def test_http_and_python_members_share_a_group_while_a_node_stops(tmp_path
             await handle_all(2)
             assert remote.member != first
     assert all(versions[0] == 1 and versions[-1] == 2 for versions in seen.values())
+
+
+@pytest.mark.long
+async def test_a_member_that_is_replaced_at_another_node_during_a_batch_has_crashed(tmp_path):
+    async with (
+        running(tmp_path, 3) as nodes,
+        nodes.client() as client,
+        aiohttp.ClientSession(url_of(nodes, "n1")) as first,
+        aiohttp.ClientSession(url_of(nodes, "n2")) as second,
+    ):
+        await fill(client, "s-1", 1, 2)
+        replaced = await join(first)
+        assert data_of(await Member(second, replaced.name).next()) == [1, 2]
+        assert data_of(await (await join(second, replaces=replaced.name)).next()) == [1]
 
 
 @pytest.mark.long
