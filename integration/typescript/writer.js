@@ -1,0 +1,42 @@
+// Appends events one by one, and follows them. It kills the node in use with appends in flight.
+// It prints what it saw as JSON.
+
+import { Client } from "allsource";
+
+const { urls, pid, events, killAfter, timeoutMs } = JSON.parse(process.argv[2]);
+const WRITERS = 50;
+const STREAMS_OF_WRITER = 4;
+
+const report = { acknowledged: [], delivered: [], failures: { writer: [], subscriber: [] } };
+const connect = (role) => new Client({ urls, timeoutMs, onRetry: (_, url) => report.failures[role].push(url) });
+const [writer, subscriber] = [connect("writer"), connect("subscriber")];
+
+function killOnce() {
+  const [acknowledged, delivered] = [report.acknowledged.length, report.delivered.length];
+  if (report.kill || acknowledged < killAfter || delivered === 0) return;
+  process.kill(pid, "SIGKILL");
+  report.kill = { acknowledged, delivered, inUse: [writer.url, subscriber.url] };
+}
+
+// Half of the writers send no expected version, so only the ids can prevent a second copy.
+async function write(id) {
+  for (let round = 0; round < events / WRITERS; round++) {
+    const stream = `order-${id}-${round % STREAMS_OF_WRITER}`;
+    const number = round * WRITERS + id;
+    const expectedVersion = id % 2 ? Math.floor(round / STREAMS_OF_WRITER) : "any";
+    const { lastVersion } = await writer.append(stream, { type: "Placed", data: number }, { expectedVersion });
+    report.acknowledged.push([stream, lastVersion, number]);
+    killOnce();
+  }
+}
+
+async function follow() {
+  const subscription = subscriber.subscribe({ prefix: "order-" });
+  const record = ({ stream, version, data }) => report.delivered.push([stream, version, data]);
+  for await (const event of subscription) if (record(event) === events) break;
+  const rest = subscriber.subscribe({ prefix: "order-", after: subscription.cursor, follow: false });
+  for await (const event of rest) record(event);
+}
+
+await Promise.all([follow(), ...Array.from({ length: WRITERS }, (_, id) => write(id))]);
+console.log(JSON.stringify(report));
