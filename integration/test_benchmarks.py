@@ -19,6 +19,7 @@ from scripts.benchmarks.peers.command import SYSTEMS
 from scripts.benchmarks.peers.report import BEGIN, CHART, END
 from scripts.benchmarks.peers.system import Unavailable
 from scripts.benchmarks.peers.workloads import WORKLOADS
+from tests.support.toolchains import node
 
 pytestmark = [
     pytest.mark.tooling,
@@ -149,4 +150,12 @@ def test_the_idle_cost_is_measured_with_slower_heartbeats_where_needed(scratch):
     options = ("--nodes", "3", "--seconds", "0.3", "--heartbeats-per-core", "30")
     table = run(sys.executable, ROOT / "scripts/bench.py", "idle", *options)
     assert re.search(r"\| 3 \| 32 \| [12]00 \| \d+ \| [1-9]\d+ \| [\d.]+% \|", table)
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
+def test_the_typescript_client_is_measured_beside_the_python_client(scratch):
+    node()
+    options = ("--events", "500", "--seconds", "0.05", "--rounds", "1")
+    table = run(sys.executable, ROOT / "scripts/bench.py", "typescript", *options)
+    assert len(re.findall(r"(?:Python|nodeFetch|fetch) +[1-9][\d,]* +\d+\.\d\d ", table)) == 6 * 3
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])

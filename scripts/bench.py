@@ -14,6 +14,7 @@ NAMES = (
     "headline",
     "subscriptions",
     "ordering",
+    "typescript",
     "console",
     "joining",
     "retention",
