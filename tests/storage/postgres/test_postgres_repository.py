@@ -310,8 +310,11 @@ async def test_closing_waits_for_requests_in_flight(own_url: str, other: Any) ->
         append = asyncio.create_task(events.append_to_stream("a", new()))
         await somebody_waits(other)
         closing = asyncio.create_task(events.__aexit__(None, None, None))
-        await other.execute("COMMIT")  # closing has begun when this returns
-        assert events._pool._pool is None
+        async with asyncio.timeout(DEADLINE_S):
+            while events._pool._pool is not None:  # closing first stops the background work
+                await other.execute("SELECT 1")
+        assert not closing.done()
+        await other.execute("COMMIT")
         assert (await append).first_position == 1
         await asyncio.wait_for(closing, DEADLINE_S)
     async with repository(own_url) as events:
