@@ -250,11 +250,8 @@ class GroupRoutes(ServiceRoutes):
         return respond(request, shapes.GroupPaused(group=name, paused=paused))
 
     def _store(self, request: web.Request) -> ServiceStore:
-        query = Query(request)
-        admission = UserAdmission(
-            self.admission, self.service, caller_of(request).user, request.remote or ""
-        )
-        caller, context = caller_of(request), connection_context_of(request)
+        query, caller, context = Query(request), caller_of(request), connection_context_of(request)
+        admission = UserAdmission(self.admission, self.service, caller.user, request.remote or "")
         timeout_ms = query.timeout_ms(self.limits)
         return ServiceStore(caller, context, admission, self.partitions, timeout_ms, local=query.is_local())
 
