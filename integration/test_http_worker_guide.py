@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
-
-import pytest
 
 from allsource.cli.targets import connect
 from allsource.client import NewEvent
+from integration.deploy.tools import tool
 from integration.harness import Clusters, needs_curl
 from tests.examples import fenced, page, replaced
 
 
 @needs_curl
-@pytest.mark.skipif(shutil.which("jq") is None, reason="needs jq")
 async def test_the_worker_handles_every_event_in_order_and_continues_at_another_node(clusters: Clusters):
+    tool("jq")
     [script] = fenced(page("guides/http-workers"), "sh")
     assert len(script.splitlines()) <= 20
     cluster = await clusters.start(3)

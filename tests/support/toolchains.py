@@ -9,7 +9,7 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-from integration.deploy.tools import ROOT, unavailable
+from integration.deploy.tools import ROOT, output, unavailable
 
 _TOOLCHAINS = ROOT / ".toolchains"
 _TIMEOUT_S = 280  # a first download and build on a busy machine
@@ -60,5 +60,4 @@ def run(*command: str | Path, cwd: Path | None = None, **variables: str) -> str:
         check=False,
         timeout=_TIMEOUT_S,
     )
-    assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
-    return done.stdout
+    return output(done)

@@ -36,13 +36,13 @@ from allsource.storage.model.groups import REPLAY_BEGUN, parked_stream
 from allsource.storage.model.subscriptions import EventSource
 from allsource.storage.subscriptions import ordered as ordered_reads
 from allsource.testing.node import MemoryNode
+from tests.client.consuming.members import until_state
 from tests.node.users import grant, listed, token_of, write_users
 from tests.support.http_workers import HttpWorker, call
 from tests.support.nodes import _quiet, running  # noqa: F401  # a fixture
-from tests.waiting import block_calls
+from tests.waiting import DEADLINE_S, block_calls
 
 PARTITIONS = 4
-DEADLINE_S = 60
 STREAMS = ["s-0", "s-4", "s-5"]
 """Each is in another partition, and none in that of `s-first`."""
 GRANTS = [grant("consume", groups="g"), grant("read", streams="s*")]
@@ -146,10 +146,7 @@ async def until_parked(client, count):
 
 
 async def until_members(client, count):
-    async def has_them():
-        return len((await client.group("g").state()).members) == count
-
-    await until(has_them)
+    await until_state(client, lambda state: len(state.members) == count)
 
 
 async def joined_batch(member, client, streams):
@@ -194,12 +191,8 @@ async def test_a_worker_gets_the_events_of_its_filter_and_the_group_keeps_its_po
 async def test_a_fetch_waits_for_new_events(client, http):
     await fill(client, "s-1", "old")
     member = await join(http, **{"from": "end"})
-
-    async def has_started():
-        return not (await client.group("g").state()).lag
-
     await until_members(client, 1)
-    await until(has_started)
+    await until_state(client, lambda state: not state.lag)
     assert await member.fetch("1ms") == {
         "batch": None,
         "attempt": 0,
