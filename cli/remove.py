@@ -6,7 +6,9 @@ the members' versions first, so a missing right on any stream stops the command 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -29,6 +31,8 @@ from allsource.cli.output import echo_json, note, say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.client import Client
+from allsource.client.client import timer_pages
+from allsource.cluster.protocol.requests import ReadTimers
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model import deletions
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -37,6 +41,7 @@ from allsource.storage.model.errors import (
     AllsourceError,
     NotFound,
     StreamDeleted,
+    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.expected import NEVER_MET, Expectation
@@ -178,7 +183,7 @@ def _remove(
             run_loop(_carry_out(target, steps))
     finally:  # also say what was done before an error or Ctrl-C
         _report(steps, removal, dry_run=dry_run, as_json=as_json)
-    return int(any(step.error for step in steps))
+    return int(any(step.error or step.removal.forever != removal.forever for step in steps))
 
 
 def _check(selection: StreamSelection, removal: RemovalCommand) -> None:
@@ -210,7 +215,9 @@ async def _carry_out(target: Target, steps: list[StreamChange]) -> None:
 def _preview(steps: Sequence[StreamChange], removal: RemovalCommand, streams_max: int) -> list[str]:
     if not steps:
         return ["nothing to remove"]
-    lines = [f"  {step.stream}: {_versions(step)}" for step in steps[:streams_max]]
+    lines = [
+        f"  {step.stream}: {_versions(step)}{_and_timers(step.timers)}" for step in steps[:streams_max]
+    ]
     if len(steps) > streams_max:
         lines.append(f"  and {pluralize(len(steps) - streams_max, 'more stream')}; --dry-run lists all")
     forever = ", and the streams can never be reopened" if removal.forever else ""
@@ -228,7 +235,12 @@ def _versions(step: StreamChange) -> str:
 def _total(steps: Sequence[StreamChange]) -> str:
     events = sum(len(step.versions) for step in steps)
     bound = "at most " if any(step.is_upper_bound for step in steps) else ""
-    return f"{bound}{pluralize(events, 'event')} of {pluralize(len(steps), 'stream')}"
+    timers = _and_timers(sum(step.timers for step in steps))
+    return f"{bound}{pluralize(events, 'event')}{timers} of {pluralize(len(steps), 'stream')}"
+
+
+def _and_timers(count: int) -> str:
+    return f" and {pluralize(count, 'timer')}" if count else ""
 
 
 def _report(
@@ -239,6 +251,9 @@ def _report(
         if isinstance(step.error, WrongExpectedVersion):
             why = "changed after the preview, so nothing was removed from it; run the command again"
             note(f"allsource: stream {step.stream!r} {why} [{step.result}]")
+        elif step.result == "done" and removal.forever and not step.removal.forever:
+            why = "has never had an event, so its timers are cancelled, but it still accepts appends"
+            note(f"allsource: stream {step.stream!r} {why}")
         elif step.result not in ("done", "planned"):
             known = "was not changed" if step.error and step.error.definite else "may have been changed"
             note(f"allsource: stream {step.stream!r} {known} [{step.result}]")
@@ -248,11 +263,13 @@ def _report(
                 "operation": removal.operation,
                 "dry_run": dry_run,
                 "events": sum(len(step.versions) for step in (steps if dry_run else done)),
+                "timers": sum(step.timers for step in (steps if dry_run else done)),
                 "streams": [
                     {
                         "stream": step.stream,
                         "current_version": step.version,
                         "events": len(step.versions),
+                        "timers": step.timers,
                         "result": step.result,
                     }
                     for step in steps
@@ -274,6 +291,11 @@ class RemovalCommand(NamedTuple):
     forever: bool = False
     versions: tuple[int, ...] | None = None
     """Ascending. None means all."""
+
+    @property
+    def cancels_timers(self) -> bool:
+        """Whether it removes the stream's pending timers too."""
+        return self.operation != "truncate" and self.versions is None
 
     def command(self, stream: str) -> deletions.Deletion:
         """The validated command. Raises `InvalidRequest`."""
@@ -319,21 +341,36 @@ class StreamChange:
     error: AllsourceError | None = None
     is_upper_bound: bool = False
     """Whether `versions` may include deleted ones, because the user cannot read the stream."""
+    timers: int = 0
+    """The number of pending timers that the change cancels."""
 
 
 async def plan(client: Client, selection: StreamSelection, removal: RemovalCommand) -> list[StreamChange]:
     """The steps, ordered by stream name. A stream with nothing to remove has none."""
-    first_versions = await _first_versions(client, selection, removal)
+    # Timers come first: one that fires in between leaves an event, so its stream is found either way.
+    timers = await _pending_timers(client, selection) if removal.cancels_timers else Counter[str]()
+    try:
+        first_versions = await _first_versions(client, selection, removal)
+    except NotFound:
+        if not timers:
+            raise
+        first_versions = {}
+    first_versions = dict.fromkeys(timers, 1) | first_versions
     steps: list[StreamChange] = []
     progress = ProgressLine("checked", "streams")
 
     async def check(stream: str) -> None:
         version = await _version_if_allowed(client, stream, removal)
-        if selection.stream is not None:
-            _check_exact(stream, version, selection.expected, removal)
+        if selection.expected is not None and selection.expected != version:
+            raise WrongExpectedVersion(stream, selection.expected, version)
+        if selection.stream is not None and not timers:
+            _check_exact(stream, version, removal)
         first = first_versions[stream]
-        if (step := _step(stream, first or 1, version, removal, selection)) is not None:
-            step.is_upper_bound = not first
+        step = _step(stream, first or 1, version, removal, selection)
+        if step is None and timers[stream]:
+            step = StreamChange(stream, version, removal, (), version)
+        if step is not None:
+            step.is_upper_bound, step.timers = not first, timers[stream]
             steps.append(step)
         progress.passed(1, (progress.events + 1) / len(first_versions))
 
@@ -351,7 +388,7 @@ async def carry_out(client: Client, steps: list[StreamChange]) -> None:
     async def take(step: StreamChange) -> None:
         step.result = "outcome_unknown"  # if the command is interrupted now
         try:
-            await step.removal.send(client, step.stream, step.expected)
+            await _send(client, step)
         except AllsourceError as error:
             step.result, step.error = error.code, error
             if not isinstance(error, WrongExpectedVersion):
@@ -364,6 +401,16 @@ async def carry_out(client: Client, steps: list[StreamChange]) -> None:
         await for_each(steps, take)
     finally:
         progress.end()
+
+
+async def _send(client: Client, step: StreamChange) -> None:
+    try:
+        await step.removal.send(client, step.stream, step.expected)
+    except NotFound:
+        if not (step.timers and step.removal.forever):
+            raise
+        step.removal = step.removal._replace(forever=False)  # only a stream with a version can be closed
+        await step.removal.send(client, step.stream, step.expected)
 
 
 def _step(
@@ -386,10 +433,8 @@ def _step(
     return StreamChange(stream, version, removal, versions, expected) if versions else None
 
 
-def _check_exact(stream: str, version: int, expected: int | None, removal: RemovalCommand) -> None:
+def _check_exact(stream: str, version: int, removal: RemovalCommand) -> None:
     """Raise the error that the node would, for a stream that the user has named."""
-    if expected is not None and expected != version:
-        raise WrongExpectedVersion(stream, expected, version)
     if removal.operation == "delete":
         return
     if not version:
@@ -406,6 +451,26 @@ async def _version_if_allowed(client: Client, stream: str, removal: RemovalComma
     except WrongExpectedVersion as error:
         return int(error.details["actual"])
     raise AssertionError("no stream has this version")
+
+
+async def _pending_timers(client: Client, selection: StreamSelection) -> Counter[str]:
+    """The number of pending timers of each selected stream that has any, and that the user may read."""
+    streams: list[str] = []
+    # A cluster has no timers until every member is upgraded. A user who may not read gets an error from
+    # the listing of the streams, or has named the one stream.
+    with suppress(UpgradeRequired, AccessDenied):
+        if selection.stream is not None:
+            streams = [timer.stream for timer in await client.timers(selection.stream)]
+        elif selection.prefix is not None:
+            streams = [timer.stream async for timer in client.scan_timers(prefix=selection.prefix)]
+        elif (tag := selection.tag) is not None:
+            async for page in timer_pages(client, ReadTimers(await _partition_of_tag(client, tag))):
+                streams += [timer.stream for timer in page.timers() if tag_of(timer.stream) == tag]
+    return Counter(streams)
+
+
+async def _partition_of_tag(client: Client, tag: str) -> int:
+    return partition_of_tag(tag, len((await client.cluster())["partitions"]))
 
 
 async def _first_versions(
@@ -431,7 +496,7 @@ async def _first_versions(
 
 
 async def _of_tag(client: Client, tag: str) -> dict[str, int]:
-    partition = partition_of_tag(tag, len((await client.cluster())["partitions"]))
+    partition = await _partition_of_tag(client, tag)
     first_versions: dict[str, int] = {}
     try:
         after = ""

@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import click
@@ -15,7 +16,7 @@ import pytest
 from allsource.cli import options
 from allsource.cli.app import run
 from allsource.cli.targets import SECRET_VARIABLE
-from allsource.client import BlockingClient, NewEvent, StreamDeleted
+from allsource.client import BlockingClient, NewEvent, StreamDeleted, Timer
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page, replaced
 from tests.node.users import grant, listed, token_of, write_users
@@ -114,6 +115,56 @@ def test_a_command_removes_what_its_dry_run_shows(shop: Shop, line, changes, eve
 def test_bad_arguments_change_nothing(shop: Shop, line: str, status: int) -> None:
     assert shop.run(line) == status
     assert shop.left() == INTACT
+
+
+TIMED = {"a-{t}", "a-new-{t}", "a-emptied-{t}", "a-deleted-{t}", "c-new"}
+
+
+@pytest.fixture
+def timed(shop: Shop) -> Shop:
+    """Adds a timer to a stream with events, and to each kind of stream without any."""
+    for stream in ("a-emptied-{t}", "a-deleted-{t}"):
+        shop.client.append(stream, NewEvent.json("T"))
+    shop.client.truncate("a-emptied-{t}", 2)
+    shop.client.delete("a-deleted-{t}")
+    for stream in TIMED:
+        shop.client.append(
+            stream, [], timers=[Timer("t", timedelta(days=1), NewEvent.json("T", "private"))]
+        )
+    return shop
+
+
+@pytest.mark.parametrize(
+    ("line", "user", "left", "events"),
+    [
+        ("erase --tag t", "", {"c-new"}, 4),
+        ("erase --tag t", "tagged", {"c-new"}, 4),
+        ("delete --prefix a-", "", {"c-new"}, 10),
+        ("delete c-new", "", TIMED - {"c-new"}, 0),
+        ("erase c-new --expected-version 0", "", TIMED - {"c-new"}, 0),
+        ("erase a-emptied-{t}", "", TIMED - {"a-emptied-{t}"}, 0),
+        ("erase a-deleted-{t}", "", TIMED - {"a-deleted-{t}"}, 0),
+        ("delete a-deleted-{t} --forever", "", TIMED - {"a-deleted-{t}"}, 0),
+        ("erase --tag t --version 1", "", TIMED, 2),
+        ("truncate --tag t --before 9", "", TIMED, 4),
+    ],
+)
+def test_a_command_reaches_streams_that_have_only_timers(timed: Shop, line, user, left, events) -> None:
+    for flag in ("--dry-run", "--yes"):
+        assert {timer.stream for timer in timed.client.scan_timers()} == TIMED
+        assert timed.run(f"{line} {flag} --json", user) == 0, timed.err
+        report = json.loads(timed.out)
+        assert report["timers"] == len(TIMED - left)
+        assert user or report["events"] == events
+    assert {timer.stream for timer in timed.client.scan_timers()} == left
+
+
+def test_a_stream_that_cannot_be_deleted_forever_loses_its_timers_and_is_reported(timed: Shop) -> None:
+    assert timed.run("delete --tag t --forever --yes") == 1
+    assert [stream for stream in TIMED if repr(stream) in timed.err] == ["a-new-{t}"]
+    assert [timer.stream for timer in timed.client.scan_timers()] == ["c-new"]
+    with pytest.raises(StreamDeleted):
+        timed.client.append("a-deleted-{t}", NewEvent.json("T"))
 
 
 def test_a_missing_grant_on_one_stream_changes_none(shop: Shop) -> None:
