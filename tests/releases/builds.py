@@ -30,7 +30,9 @@ FORMAT_2 = "103af6a"
 """The release with log format 2 and protocol 2."""
 FORMAT_3 = "74fe1e89"
 """The release with log format 3 and protocol 2."""
-RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3)
+FORMAT_4 = "ba217a2f"
+"""The release with log format 4 and protocol 3."""
+RELEASES = (FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4)
 
 ROOT = Path(__file__).resolve().parents[2]
 _CACHE = ROOT / ".pytest_cache" / "releases"

@@ -39,7 +39,7 @@ PUBLIC_MODULES = {
     " storage.model.answers storage.model.errors storage.model.events storage.model.expected"
     " storage.model.partition storage.model.streams telemetry testing typed",
 }
-PUBLIC_MODULES["74fe1e89"] = PUBLIC_MODULES["103af6a"]
+PUBLIC_MODULES["ba217a2f"] = PUBLIC_MODULES["74fe1e89"] = PUBLIC_MODULES["103af6a"]
 
 _EVENTS = [
     {"type": "T", "data": 1, "metadata": 1, "id": "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"},

@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from tests.releases import surface
-from tests.releases.builds import FORMAT_1, RELEASES
+from tests.releases.builds import FORMAT_1, FORMAT_2, FORMAT_3, RELEASES
 
 # The releases contradict each other here, and the later one wins. docs/reference/compatibility.md
 # lists these.
@@ -26,6 +26,10 @@ CONFLICTS = {
 }
 RENAMED = r"positional allsource\.[\w.]+Repository\.read_stream\(0: entity_id\)"
 """The parameter is now called `stream`. It keeps its place, and the old keyword still works."""
+for _commit in (FORMAT_1, FORMAT_2, FORMAT_3):
+    CONFLICTS.setdefault(_commit, []).append(RENAMED)
+OUTSIDE_THE_TUPLE = r"^positional [\w.]+\.AppendResult\(7: timestamp_us\)$"
+"""An argument of the constructor that becomes an attribute, and not an element."""
 
 
 def recorded(commit):
@@ -64,7 +68,7 @@ def today():
 @pytest.mark.tooling
 @pytest.mark.parametrize("commit", RELEASES)
 def test_everything_that_a_release_offered_is_still_offered(commit, today):
-    items, conflicts = recorded(commit), [*CONFLICTS.get(commit, []), RENAMED]
+    items, conflicts = recorded(commit), CONFLICTS.get(commit, [])
     kinds = {item.split()[0] for item in items}
     assert kinds >= {"name", "keyword", "flag", "route", "parameter", "field", "code", "metric", "setting"}
     lost = missing(items, today)
@@ -74,7 +78,8 @@ def test_everything_that_a_release_offered_is_still_offered(commit, today):
 
 def test_the_named_tuples_of_the_last_release_keep_their_length():
     """Programs unpack them, so even a field with a default would break them."""
-    fields = Counter(re.findall(r"^positional ([\w.]+)\(", "\n".join(recorded(RELEASES[-1])), re.MULTILINE))
+    items = "\n".join(item for item in recorded(RELEASES[-1]) if not re.match(OUTSIDE_THE_TUPLE, item))
+    fields = Counter(re.findall(r"^positional ([\w.]+)\(", items, re.MULTILINE))
     lengths = {}
     for name in fields:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
