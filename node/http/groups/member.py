@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from allsource.client.consuming.consumer import Consumer, is_releasing
+from allsource.client.consuming.consumer import Consumer, has_start, is_releasing
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
@@ -84,6 +84,19 @@ class HostedMember:
     def renew(self) -> None:
         """Start the lease again."""
         self._expires = self._now() + self.lease_ms / 1000
+
+    async def until_started(self, wait_s: float, is_connected: Callable[[], bool]) -> None:
+        """Wait until the group's start is stored. Otherwise leave, and raise as `fetch` does, or
+        `Unavailable`."""
+        end = self._now() + wait_s
+        while self.is_ending or not has_start(self._consumer):
+            if not self.is_ending:
+                self._check_running()
+            self.renew()
+            if self.is_ending or self._now() >= end or not is_connected():
+                self.leave()
+                raise Unavailable("the end of some partitions was not stored in time; join the group again")
+            await asyncio.sleep(POLL_S / 10)
 
     async def fetch(self, wait_s: float, is_connected: Callable[[], bool]) -> Batch | None:
         """Wait for a batch or a warning, as long as the worker is connected. Raises the error that has

@@ -158,6 +158,7 @@ class WorkerRoutes:
             member = self._start(caller, admission, options, body.lease_ms)
             later = undo.pop_all()
         member.task.add_done_callback(lambda _: later.close())
+        await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
         return respond(request, _lease(member), 201)
 
     @Operation(

@@ -48,6 +48,10 @@ class Marks(Protocol):
     async def move_marks(self, partition: int, marks: list[Mark]) -> AppendResult: ...
 
 
+class AlreadyStarted(Exception):
+    """The group has a position in a partition that was to be claimed only if it has none."""
+
+
 class Claim(NamedTuple):
     """A partition that this member has claimed."""
 
@@ -75,6 +79,7 @@ async def claim(
     *,
     above: int = 0,
     check_new: Callable[[], Awaitable[None]] | None = None,
+    only_new: bool = False,
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
@@ -88,10 +93,14 @@ async def claim(
 
     After a restore, a table or another mark can have a higher generation than the position. `above` is
     the generation that fenced this member last, so the second attempt succeeds. `check_new` can raise
-    before a group without any position starts.
+    before a group without any position starts. With `only_new`, a group that has started raises
+    `AlreadyStarted`, and its holder is not fenced.
     """
     main = await marks.read_mark(partition, mark_of_group(group))
     deleted = await marks.read_mark(partition, deleted_mark(group))
+    is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)
+    if only_new and not is_new:
+        raise AlreadyStarted
     tried = await marks.read_mark(partition, attempts_mark(group))
     skipped = (await marks.read_mark(partition, skip_mark(group))).position
     position, generation = main.position, max(main.generation, deleted.position, above) + 1
@@ -111,7 +120,6 @@ async def claim(
         await marks.move_marks(partition, [*taken, parking, kind, *scope, *others])
         return parking
 
-    is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)
     if is_new:
         await take(Mark(deleted_mark(group), generation, 0))
         if table is None:

@@ -207,6 +207,7 @@ class Consumer(Generic[_H]):
         self._fenced_by: dict[int, int] = {}
         self._failure: HandlerFailed | EventsDeleted | None = None
         self._is_running = False
+        self._has_start = False
         self._partition_count = 0
 
     def __call__(self, *arguments: Any) -> Any:
@@ -274,6 +275,7 @@ class Consumer(Generic[_H]):
             fence=self._fence,
         )
         try:
+            await self._store_start()
             share = await persist(lambda: self._beat(check), self._stop)
         except RetryAbandoned:
             return
@@ -302,6 +304,20 @@ class Consumer(Generic[_H]):
             except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
                 share = share._replace(partitions=self.partitions)
                 check.lost_contact()
+
+    async def _store_start(self) -> None:
+        """Store the end of every partition in which the group is new. The first assignment can take
+        seconds, or wait for a resume, and an end that was found then would skip the events in between."""
+        options = self._options
+        if options.start == "end":
+            stored = await persist(partial(read_definition, self._access.store, options.group), self._stop)
+            if stored.filter is None:  # else a member has joined, and one partition must not delay all
+                workers = map(self._worker, range(self._partition_count))
+                storing = [worker.store_start(self._stop) for worker in workers]
+                for error in await asyncio.gather(*storing, return_exceptions=True):
+                    if error is not None:
+                        raise error
+        self._has_start = True
 
     async def _beat(self, check: FilterCheck) -> MemberShare:
         behind = sum([worker.behind for worker in self._held.values()])
@@ -376,6 +392,11 @@ class Consumer(Generic[_H]):
             await handler(events[0], context)
 
         return batch if self._options.batch else singly
+
+
+def has_start(consumer: Consumer[Any]) -> bool:
+    """Whether the member's `start` no longer depends on when it gets its partitions."""
+    return consumer._has_start or consumer._options.start != "end"
 
 
 def is_releasing(consumer: Consumer[Any], partition: int) -> bool:

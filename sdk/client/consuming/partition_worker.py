@@ -26,13 +26,20 @@ from typing import Any
 
 from allsource.client.consuming.attempts import AHEAD as AHEAD
 from allsource.client.consuming.attempts import Attempts
-from allsource.client.consuming.claim import Claim, attempt_at, attempt_ended, claim, crashes_at
+from allsource.client.consuming.claim import (
+    AlreadyStarted,
+    Claim,
+    attempt_at,
+    attempt_ended,
+    claim,
+    crashes_at,
+)
 from allsource.client.consuming.failures import record_failure
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.prefetch import BoundedFeed, size_of, stage_bytes
-from allsource.client.consuming.retry import RetryAbandoned, pause, persist, unless_given_up
+from allsource.client.consuming.retry import FIRST_S, RetryAbandoned, pause, persist, unless_given_up
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
@@ -166,6 +173,24 @@ class PartitionWorker:
         with suppress(PartitionLost):  # that claim is newer than this call
             await self._claimed()
 
+    async def store_start(self, stop: asyncio.Event) -> None:
+        """Give the group a position here, unless it has one or `stop` is set. A permanent error is left to
+        the member that is assigned the partition, which records it."""
+        self._given_up = stop
+        with suppress(AlreadyStarted, RetryAbandoned, HandlerFailed):
+            while not stop.is_set():
+                try:
+                    await self._claimed(only_new=True)
+                except PartitionLost as lost:  # the other member may end before it has stored a start
+                    self.fenced_by = max(self.fenced_by, lost.details.get("generation", 0))
+                    await pause(FIRST_S, stop)
+                except Unavailable:  # the client is closed
+                    raise
+                except Rejected:
+                    return
+                else:
+                    return
+
     async def _run(self) -> None:
         try:
             await self._hold()
@@ -249,7 +274,7 @@ class PartitionWorker:
         if self._claim.crashes or not self.attempts.is_careful:
             self._isolation.unchecked.discard(self)
 
-    async def _claimed(self) -> Claim:
+    async def _claimed(self, *, only_new: bool = False) -> Claim:
         options, partition = self._options, self.source.partition
         self.lineage = await persist(lambda: self._feed.lineage(self.source), self._given_up)
         table = options.table
@@ -262,7 +287,8 @@ class PartitionWorker:
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
         try:
             claimed = await persist(
-                lambda: take(above=self.fenced_by, check_new=self._check_new), self._given_up
+                lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),
+                self._given_up,
             )
         except MarkRefused as refused:
             raise PartitionLost(

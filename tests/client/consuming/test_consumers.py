@@ -534,6 +534,24 @@ async def test_a_new_group_starts_once_although_its_first_claim_has_an_unknown_o
     assert sorted(handled) == list(range(5, 10))
 
 
+async def test_the_end_is_stored_before_a_member_joins(client: Client) -> None:
+    handled: list[int] = []
+
+    @client.consumer("g", start="end")
+    async def handle(event: Event, context: Context) -> None:
+        handled.append(event.json())
+
+    await append(client, range(5))
+    async with Running() as running:
+        running.start(handle)
+        await until(lambda: handle.partitions)
+        marks = [client.read_mark(each, "group/g") for each in range(client._feed.partition_count)]
+        assert all(mark.generation >= 2 for mark in await asyncio.gather(*marks))
+        await append(client, range(5, 10))
+        await until(lambda: len(handled) >= 5)
+    assert sorted(handled) == list(range(5, 10))
+
+
 async def test_with_a_table_no_event_is_skipped_between_two_members(client: Client) -> None:
     """The first member handles nothing, but its start position is still stored."""
     handled: list[int] = []

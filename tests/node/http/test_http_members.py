@@ -23,6 +23,7 @@ from allsource.client import (
     InvalidRequest,
     NewEvent,
     Overloaded,
+    Unavailable,
 )
 from allsource.client.consuming import attempts, consumer, partition_worker
 from allsource.node.consumer_groups import coordinator
@@ -206,6 +207,27 @@ async def test_a_fetch_waits_for_new_events(client, http):
     async with http.post(f"{member.path}/fetch", headers={"Accept": "application/msgpack"}) as response:
         assert msgpack.unpackb(await response.read())["events"][0]["data"] == b'"new"'
         assert int(response.headers["X-Allsource-Clock"]) == appended.timestamp_us
+
+
+async def test_the_end_is_stored_before_a_join_returns(client, http):
+    await fill(client, "s-0", "old")
+    await client.group("g").pause()  # no member is assigned a partition
+    for member in await asyncio.gather(*[join(http, **{"from": "end"}) for _ in range(3)]):
+        await member.leave()
+    for stream in STREAMS:
+        await fill(client, stream, stream)
+    member = await join(http, **{"from": "end"})
+    await client.group("g").resume()
+    assert sorted(await member.take(len(STREAMS))) == STREAMS
+
+
+async def test_a_join_fails_if_the_end_is_not_stored_in_time(http, monkeypatch):
+    async def never(worker, stop):
+        await stop.wait()
+
+    monkeypatch.setattr(partition_worker.PartitionWorker, "store_start", never)
+    with pytest.raises(Unavailable):
+        await call(http, "POST", "/v1/groups/g/members", {"prefixes": ["s"], "from": "end"}, timeout="1s")
 
 
 async def test_a_failed_event_gets_its_attempts_and_is_parked_with_its_stream(client, http):
