@@ -22,7 +22,7 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.model.timer_records import StreamTimers, stream_mark, timers_in
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
-from allsource.storage.reading.timers import timers_at
+from allsource.storage.reading.timers import DecodedRecords, timers_at
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags,
@@ -39,6 +39,7 @@ class LogView:
     """
 
     __slots__ = (
+        "_decoded",
         "_deletions",
         "_heads",
         "_ids",
@@ -70,6 +71,7 @@ class LogView:
         """The states that storage does not have yet."""
         self._timers: dict[str, tuple[bytes, Place]] = {}
         """The timer records that storage does not have yet, by their marks."""
+        self._decoded = DecodedRecords(indexes, partition)
         self._is_ahead = False
         """Whether the view holds state that storage does not have yet."""
 
@@ -92,7 +94,7 @@ class LogView:
         """See `timer_records.TimerLog.timers`."""
         unwritten = self._timers.get(stream_mark(stream)) if self._timers else None
         if unwritten is None:
-            return timers_at(self._indexes, self.partition, stream)
+            return timers_at(self._indexes, self.partition, stream, decoded=self._decoded)
         return timers_in(unwritten[0]), unwritten[1]
 
     def tag(self, tag: str) -> tuple[int, int]:
@@ -198,6 +200,7 @@ class LogView:
         self._deletions.clear()
         if self._timers:
             self._timers.clear()
+            self._decoded.clear()
         self._is_ahead = False
         self._heads.age()
         if self._tags:
@@ -218,6 +221,7 @@ class LogView:
         self._marks.clear()
         self._deletions.clear()
         self._timers.clear()
+        self._decoded.clear()
         self._ids.clear()
         self._is_ahead = False
 

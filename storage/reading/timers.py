@@ -34,28 +34,56 @@ STALE_MAX = 256
 _MARKS_AT_ONCE = 64
 _PAGE_MARKS = 256
 _PAGE_BYTES = 256 << 10
+_DECODED_BYTES = 2 << 20
+
+
+class DecodedRecords:
+    """The timer records of the entries that were read last. One entry can hold those of a thousand streams,
+    and must not be decoded for each. An instance is valid until the log is truncated."""
+
+    def __init__(self, log: Storage, partition: int) -> None:
+        self._log, self._partition = log, partition
+        self._records: dict[tuple[int, int, str], tuple[bytes, int]] = {}
+        """By log index, ordinal and mark."""
+        self._bytes = 0
+
+    def at(self, mark: MarkAt, name: str) -> tuple[bytes, int]:
+        """The record to which the mark with this name points, and its timestamp. Raises `Corrupt`."""
+        key = mark.index, mark.ordinal, name
+        if key not in self._records:
+            self._read(mark.index)
+        if (found := self._records.get(key)) is None:
+            raise Corrupt(
+                f"log record {self._partition}/{mark.index} lacks the timer record of the mark {name}",
+                partition=self._partition,
+            )
+        return found
+
+    def _read(self, index: int) -> None:
+        if self._bytes > _DECODED_BYTES:
+            self.clear()
+        (entry,) = self._log.entries_at(self._partition, [index])
+        for ordinal, append in enumerate(entry.appends):
+            for name, content in append.timers:
+                self._records[index, ordinal, name] = content, entry.timestamp_us
+                self._bytes += len(name) + len(content)
+
+    def clear(self) -> None:
+        """Forget all records."""
+        self._records.clear()
+        self._bytes = 0
 
 
 def timers_at(
-    log: Storage, partition: int, stream: str, bound: int = INDEX_MAX
+    log: Storage, partition: int, stream: str, bound: int = INDEX_MAX, decoded: DecodedRecords | None = None
 ) -> tuple[StreamTimers, Place]:
     """`timer_records.TimerLog.timers` as of log index `bound`. Raises `Corrupt`."""
     name = stream_mark(stream)
     mark = log.mark(partition, name, index_max=bound) if log.has_format_4 else None
     if mark is None:
         return StreamTimers(stream), NOWHERE
-    (entry,) = log.entries_at(partition, [mark.index])
-    return timers_in(_record(entry, mark.ordinal, name)), Place(mark.index, mark.ordinal)
-
-
-def _record(entry: Entry, ordinal: int, name: str) -> bytes:
-    for record in entry.appends[ordinal].timers:
-        if record.mark == name:
-            return record.content
-    raise Corrupt(
-        f"log record {entry.partition}/{entry.index} lacks the timer record of the mark {name}",
-        partition=entry.partition,
-    )
+    record, _ = (decoded or DecodedRecords(log, partition)).at(mark, name)
+    return timers_in(record), Place(mark.index, mark.ordinal)
 
 
 class TimersAsOf(NamedTuple):
@@ -132,6 +160,7 @@ class _Records:
 
     def __init__(self, log: Storage, partition: int, point: TimersAsOf) -> None:
         self._log, self._partition, self._point = log, partition, point
+        self._decoded = DecodedRecords(log, partition)
         self._last: Entry | None = None
 
     def pending(self, name: str) -> tuple[bytes, int] | None:
@@ -141,8 +170,7 @@ class _Records:
         mark = self._mark(own)
         if mark is None or not mark.position or (name != own and mark.position != queued_at(name)):
             return None
-        entry = self._entry(mark.index)
-        return _record(entry, mark.ordinal, own), entry.timestamp_us
+        return self._decoded.at(mark, own)
 
     def _mark(self, name: str) -> MarkAt | None:
         bound, appends = self._point

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -252,3 +253,14 @@ class TimerLogContract:
         assert at(4) == (4, [902, 903, 904])
         with pytest.raises(Overloaded):
             at(2)
+
+    def test_an_entry_is_read_once_for_all_its_streams(self, storage):
+        writer = TimerWriter(storage)
+        for streams in (STREAMS[::2], STREAMS[1::2]):
+            writer.write(*[writer.setting(stream, "t", 999) for stream in streams])
+        log = mock.Mock(wraps=storage, has_format_4=True)
+        view = LogView(log, P, lambda: 0)
+        assert [view.timers(stream)[0].stream for stream in STREAMS] == STREAMS
+        assert log.entries_at.call_count == 2
+        assert listed(log, TimersAsOf(writer.last)) == writer.pending
+        assert log.entries_at.call_count == 4
