@@ -4,6 +4,7 @@
 
 1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
    changed with the original. An append without events is a retry if its streams remember its key.
+   Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
 
 A deletion and a firing change timers too (`timer_records`).
@@ -28,16 +29,21 @@ from allsource.storage.model.append import (
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.conditions import Unfinished
 from allsource.storage.model.deletions import INTACT, Deletion
-from allsource.storage.model.entry import Append, NewAppend
-from allsource.storage.model.errors import MarkRefused, NotFound, Rejected, StreamDeleted
+from allsource.storage.model.entry import Append, NewAppend, Place
+from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_records import Change, StreamTimers, key_of
+from allsource.storage.model.timer_records import Change, StoredTimer, StreamTimers, key_of
 from allsource.storage.model.timers import Firing, SetTimer
 
 Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
 
+TIMERS_UNCHANGED = "timers_unchanged"
+"""The `reason` of a conflict whose events were stored without some of its changes of timers."""
+
 _FIRED_AT_ONCE = 256
+_DIGESTS_MAX = 8192
+"""Bounds the work of `_moved_back`."""
 
 
 def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, now_us: int) -> Decision:
@@ -52,9 +58,12 @@ def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, no
     streams = timed_streams(request)
     key = b"" if request.parts else _key_of(request)
     if key and key in (newest := log.timers(streams[0]))[0].requests:
-        return DuplicateIds(newest[1])
+        later = newest[0].requests[::-1].index(key)
+        return _moved_back(request, streams[0], later, log) or DuplicateIds(newest[1])
     if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
         return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
+    if isinstance(decision, DuplicateIds):
+        return _unmade(request, decision.place, log) or decision
     if not isinstance(decision, NewAppend):
         return decision
     names: dict[str, list[str]] = defaultdict(list)
@@ -98,6 +107,60 @@ def _key_of(request: AppendRequest) -> bytes:
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
     return key_of(timers, events, cancelled, request.marks, request.checks)
+
+
+def _moved_back(
+    request: AppendRequest, first: str, later: int, log: DecisionLog
+) -> ExpectationFailed | None:
+    """The conflict of a remembered request, if one of its timers has been moved with the same event since.
+    The request may then be a late retry or a move back, and either guess could lose a change. The stream
+    `first` remembers `later` requests after this one."""
+    records = {stream: log.timers(stream) for stream in {timer.stream for timer in request.timers}}
+    pending: dict[tuple[str, str], StoredTimer] = {
+        (stream, each.name): each for stream, (timers, _) in records.items() for each in timers.pending
+    }
+    digests = 0
+    for timer in request.timers:
+        if (now := pending.get((timer.stream, timer.name))) is None or digests > _DIGESTS_MAX:
+            continue
+        timers, place = records[timer.stream]
+        revisions = timer_records.revisions_that_moved(timers, now, timer, later * (timer.stream == first))
+        digests += len(revisions)
+        if timer_records.has_event_of(now, timer, revisions):
+            message = (
+                f"timer {timer.name!r} of stream {timer.stream!r} was already set like this, and was then"
+                " moved with the same event. To move it back, give it an event with a new id"
+            )
+            return ExpectationFailed(EventIdConflict(message, stream=timer.stream), place.index)
+    return None
+
+
+def _unmade(request: AppendRequest, original: Place, log: DecisionLog) -> ExpectationFailed | None:
+    """The conflict of a request whose events are stored at `original`, if that append lacked some of its
+    changes. A stream's record shows this unless its timers have changed again."""
+    records = {stream: log.timers(stream) for stream in request.timer_streams()}
+    known = {stream: timers for stream, (timers, place) in records.items() if place <= original}
+    pending = {(stream, each.name) for stream, timers in known.items() for each in timers.pending}
+    new = {(timer.stream, timer.name) for timer in request.timers}
+    unmade = {
+        (stream, name)
+        for stream, name in new
+        if stream in known and ((stream, name) not in pending or records[stream][1] < original)
+    }
+    for stream, name, _ in request.cancelled_timers:
+        is_cancellation = stream in known and (stream, name) not in new
+        if is_cancellation and ((stream, name) in pending or key_of(name) in known[stream].fired):
+            unmade.add((stream, name))
+    if not unmade:
+        return None
+    stream, name = min(unmade)
+    conflict = EventIdConflict(
+        f"the event ids of this append are already stored, by an append that did not change timer {name!r}"
+        f" of stream {stream!r}. Change the timer in an append with new events, or without events",
+        reason=TIMERS_UNCHANGED,
+        timers=[list(each) for each in sorted(unmade)],
+    )
+    return ExpectationFailed(conflict, original.index)
 
 
 def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:

@@ -185,13 +185,29 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer], now_us: int) -> Stre
 def _stored(timer: SetTimer, revision: int, now_us: int) -> StoredTimer:
     """The event gets an id of its own, because a caller may use one `NewEvent` for many timers."""
     ((event_id, event_type, data, metadata, encoding),) = unpack_chunks(timer.chunks)
-    digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
-    # A UUID of version 8. It keeps the time of a version 7, so that it stays near the end of the index.
-    own_id = (
-        event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
-    )
+    own_id = _own_id(event_id, timer, revision)
     due_us = timer.due_us + (now_us if timer.is_delay else 0)
     return StoredTimer(timer.name, due_us, (own_id, event_type, data, metadata, encoding), timer.labels)
+
+
+def _own_id(event_id: bytes, timer: SetTimer, revision: int) -> bytes:
+    """A UUID of version 8. It keeps the time of a version 7, so that it stays near the end of the index."""
+    digest = blake2b(pack((event_id, timer.stream, timer.name, revision)), digest_size=10).digest()
+    return event_id[:6] + bytes([0x80 | digest[0] & 0x0F, digest[1], 0x80 | digest[2] & 0x3F]) + digest[3:]
+
+
+def revisions_that_moved(timers: StreamTimers, pending: StoredTimer, timer: SetTimer, later: int) -> range:
+    """The revisions at which the `pending` timer can have replaced `timer` with another time or other
+    labels. At least the `later` newest records were written after the one that set `timer`."""
+    differs = pending.labels != timer.labels or not (timer.is_delay or pending.due_us == timer.due_us)
+    count = REQUESTS_MAX if differs else later if timer.is_delay else 0
+    return range(max(0, timers.revision - count), timers.revision)
+
+
+def has_event_of(pending: StoredTimer, timer: SetTimer, revisions: range) -> bool:
+    """Whether the pending timer was set with the event of `timer`, at one of these revisions."""
+    event_id, own_id = unpack_chunks(timer.chunks)[0][0], pending.event[0]
+    return event_id[:6] == own_id[:6] and any(_own_id(event_id, timer, at) == own_id for at in revisions)
 
 
 def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | Rejected:

@@ -5,6 +5,7 @@ repeated. That keeps bulk appends cheap, but a batch handler cannot repeat an ap
 failed attempt or a reset it gets other batches. So while a batch handler runs, the client and the
 repositories send each event as a part of its own, which indexes every id. If some ids are stored already,
 the `EventIdConflict` lists the events that are stored with the same content, and the rest is sent again.
+So are the changes of timers that the stored events were appended without.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import tag_of
+from allsource.storage.model.timed_append import TIMERS_UNCHANGED
 
 Send = Callable[[AppendRequest], Awaitable[AppendResult]]
 
@@ -89,16 +91,43 @@ def _is_conditional(request: AppendRequest) -> bool:
 
 async def _append_missing(request: AppendRequest, send: Send, results: list[AppendResult]) -> None:
     """Send the request until each of its events is stored, and add what is known of them to `results`."""
+    whole = request
+    owed: set[tuple[str, str]] = set()  # the timers that were not changed with the stored events
     while request.parts:
         try:
             results.append(await send(request))
-            return
         except EventIdConflict as conflict:
+            if conflict.details.get("reason") == TIMERS_UNCHANGED:
+                # Some ids are stored, so the next attempt writes nothing, and only tells which.
+                owed.update((stream, name) for stream, name in conflict.details["timers"])
+                request = _with_timers(request, whole, _timers_in(request) - owed)
+                continue
             stored = _stored_in(conflict, request)
             if not stored:  # an id was used for another event
                 raise
+        else:
+            if owed and (results[-1].duplicate or not owed <= _timers_in(request)):
+                await send(_with_timers(AppendRequest(()), whole, owed))
+            return
         results += stored.values()
         request = _without(request, stored)
+        request = _with_timers(request, whole, _timers_in(request) | owed)
+    # The events were stored with further ones, by a longer batch. Its changes of timers are the newer ones.
+
+
+def _timers_in(request: AppendRequest) -> set[tuple[str, str]]:
+    """The streams and names of the timers that it sets or cancels."""
+    return {each[:2] for each in request.timers} | {each[:2] for each in request.cancelled_timers}
+
+
+def _with_timers(
+    request: AppendRequest, whole: AppendRequest, names: set[tuple[str, str]]
+) -> AppendRequest:
+    """The request with what `whole` does to these timers, and to no others."""
+    return request._replace(
+        timers=tuple(each for each in whole.timers if each[:2] in names),
+        cancelled_timers=tuple(each for each in whole.cancelled_timers if each[:2] in names),
+    )
 
 
 def _stored_in(conflict: EventIdConflict, request: AppendRequest) -> dict[int, AppendResult]:

@@ -28,6 +28,7 @@ from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.timers import TIMER_BYTES_MAX, TIMERS_MAX, Timer
 from allsource.storage.model.times import as_microseconds
+from allsource.storage.subscriptions.outputs import batch_handler
 from tests.waiting import DEADLINE_S
 
 NOW, SOON, NEVER = timedelta(0), timedelta(milliseconds=30), timedelta(days=900)
@@ -153,6 +154,58 @@ class TimerContract:
         assert await after_firing(api, order) == before
         await api.append(order, event(), timers=timers[:1])  # a new append may use the same `Timer`
         assert len(await after_firing(api, order)) == count + 3
+
+    @pytest.mark.parametrize(
+        "start", [timedelta(0), datetime(2300, 1, 1, tzinfo=UTC)], ids=["delay", "time"]
+    )
+    async def test_moving_a_timer_back_needs_a_new_event(self, api: Any, order: str, start: Any) -> None:
+        early = timer("t", start + NEVER)
+        late = early._replace(due=start + 2 * NEVER)
+        for each in (early, late, timer("other", start + 3 * NEVER)):
+            await api.append(order, [], timers=[each])
+        moved = await api.timers(order)
+        assert (await api.append(order, [], timers=[late])).duplicate
+        with pytest.raises(EventIdConflict, match="new id"):
+            await api.append(order, [], timers=[early])
+        assert await api.timers(order) == moved
+        await api.append(order, [], timers=[timer("t", early.due)])
+        assert (await api.timers(order))[0].due < moved[0].due
+        assert (await api.append(order, [], timers=[late])).duplicate, "another event has replaced it"
+
+    async def test_stored_events_with_other_timer_changes_are_no_retry(self, api: Any, order: str) -> None:
+        placed, paid = event(), event("Paid")
+        await api.append(order, placed, timers=[timer("a")])
+        for changes in ({"cancel_timers": ["a"]}, {"timers": [timer("b")]}):
+            with pytest.raises(EventIdConflict, match="did not change timer"):
+                await api.append(order, placed, **changes)
+        await api.append(order, paid, cancel_timers=["a", "never set"])
+        assert (await api.append(order, paid, cancel_timers=["a", "never set"])).duplicate
+        await api.append(order, [], timers=[timer("a")])
+        assert (await api.append(order, paid, cancel_timers=["a", "never set"])).duplicate
+        assert await names(api, order) == ["a"]
+
+    @pytest.mark.parametrize("has_more", [False, True], ids=["the same events", "more events"])
+    async def test_a_repeated_batch_makes_its_new_timer_changes(
+        self, api: Any, order: str, has_more: bool
+    ) -> None:
+        billed, more = event("Billed"), [(f"{order}-2", event(), "any")] * has_more
+        again = StreamAppend(order, billed, timers=[timer("review")], cancel_timers=["payment"])
+        with batch_handler():
+            await api.append(order, billed, timers=[timer("payment")])
+            await api.append_many([again, *more])
+            pending = await api.timers(order)
+            assert (await api.append_many([again, *more])).duplicate
+        assert [each.name for each in pending] == ["review"]
+        assert await api.timers(order) == pending
+        assert (len(await stored(api, order)), len(await stored(api, f"{order}-2"))) == (1, has_more)
+
+    async def test_a_shorter_batch_does_not_undo_a_longer_one(self, api: Any, order: str) -> None:
+        billed, paid = event("Billed"), event("Paid")
+        with batch_handler():
+            await api.append(order, [billed, paid], cancel_timers=["payment"])
+            assert (await api.append(order, billed, timers=[timer("payment")])).duplicate
+            assert (await api.append(order, paid, cancel_timers=["payment"])).duplicate
+        assert await names(api, order) == []
 
     async def test_timers_are_not_dropped_because_their_marks_are_in_place(
         self, api: Any, order: str
