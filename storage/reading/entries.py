@@ -68,27 +68,30 @@ class RecentEntries:
         With `in_passing`, an entry is unlikely to be read again, and is cached only on its second fetch.
         """
         if not self._entry_bytes_max:
-            entries = self._store.entries_at(partition, indexes)
-            self.fetched_bytes += sum([entry.memory_bytes for entry in entries])
-            return entries
+            fetched = self._fetch(partition, indexes)
+            return [fetched[index] for index in indexes]
         self._to_keep[partition] = KEPT_AFTER_A_READ
         recent = self._recent
         known = [recent[partition, index] for index in indexes]
         missing = [index for index, entry in zip(indexes, known, strict=True) if entry is None]
         if not missing:
             return known  # type: ignore[return-value]  # None is not among them
-        fetched = {}
-        for index, entry in zip(missing, self._store.entries_at(partition, missing), strict=True):
-            if index not in fetched:
-                fetched[index] = entry
-                size = entry.memory_bytes
-                self.fetched_bytes += size
-                key = partition, index
-                if size <= self._entry_bytes_max and (not in_passing or self._admission.admits(key, size)):
-                    recent.put(key, entry)
+        fetched = self._fetch(partition, missing)
+        for index, entry in fetched.items():
+            key, size = (partition, index), entry.memory_bytes
+            if size <= self._entry_bytes_max and (not in_passing or self._admission.admits(key, size)):
+                recent.put(key, entry)
         return [
             fetched[index] if entry is None else entry for index, entry in zip(indexes, known, strict=True)
         ]
+
+    def _fetch(self, partition: int, indexes: Sequence[int]) -> dict[int, Entry]:
+        """Read each entry once. Many slices of a page can lie in one entry of several megabytes, and the
+        store returns a copy for each index."""
+        distinct = list(dict.fromkeys(indexes))
+        entries = self._store.entries_at(partition, distinct)
+        self.fetched_bytes += sum([entry.memory_bytes for entry in entries])
+        return dict(zip(distinct, entries, strict=True))
 
 
 def _size_of(entry: Entry) -> int:

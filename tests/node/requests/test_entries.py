@@ -36,12 +36,17 @@ def test_entries_come_in_the_order_asked_for_and_each_is_fetched_once() -> None:
     entries = RecentEntries(log)
     assert [entry.index for entry in entries.at(0, [3, 1, 3])] == [3, 1, 3]
     assert [entry.index for entry in entries.at(0, [6, 3, 2, 1])] == [6, 3, 2, 1]
-    assert sorted(set(log.fetched)) == [1, 2, 3, 6]
-    assert log.fetched.count(3) <= 2, "twice in one question"
+    assert sorted(log.fetched) == [1, 2, 3, 6]
     before = list(log.fetched)
     entries.at(0, [1, 2, 3, 6])
     assert log.fetched == before
     assert entries.at(0, []) == []
+
+
+def test_without_a_cache_an_entry_is_fetched_once_for_all_its_slices() -> None:
+    log = store(3)
+    assert [entry.index for entry in RecentEntries(log, 0).at(0, [2, 2, 1, 2])] == [2, 2, 1, 2]
+    assert log.fetched == [2, 1]
 
 
 def test_new_entries_are_cached_while_their_partition_is_being_read() -> None:
