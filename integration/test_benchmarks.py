@@ -116,6 +116,12 @@ def test_conditional_appends_are_compared_with_plain_ones(scratch):
     assert (processes(scratch), list(scratch.iterdir())) == ([], [])
 
 
+def test_requests_at_their_limits_are_accepted_and_measured(scratch):
+    table = run(sys.executable, ROOT / "scripts/bench.py", "stalls", "--bound-ms", "1e9")
+    assert len(re.findall(r"^(?:append|timers|HTTP)\b.* \d+ *$", table, re.MULTILINE)) >= 20
+    assert (processes(scratch), list(scratch.iterdir())) == ([], [])
+
+
 def test_timers_are_measured_beside_a_cluster_without_them(scratch):
     options = ("--timers", "200", "--per-stream", "2", "--failovers", "1")
     table = run(sys.executable, ROOT / "scripts/bench.py", "timers", *options)

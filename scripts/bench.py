@@ -29,6 +29,7 @@ NAMES = (
     "storage",
     "queue",
     "idle",
+    "stalls",
 )
 
 if __name__ == "__main__":
