@@ -1,0 +1,86 @@
+"""Every field of an append counts toward a node's memory, needs its grant, and never reaches a node that
+would ignore it. A new field fails here until it has a row in `FIELDS`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import pytest
+
+from allsource.client import Condition, Mark, Match, NewEvent, Timer, UpgradeRequired
+from allsource.cluster.protocol.protocol_2 import DiallerAdapter
+from allsource.node.admission.authorization import refusal
+from allsource.node.admission.users import User
+from allsource.node.requests.context import RequestContext
+from allsource.storage.model.append import AppendRequest, StreamCheck, append_part
+from allsource.storage.model.packing import pack
+from allsource.storage.model.timers import Firing, cancellations_of, timers_of
+from tests.node.users import grant
+
+NAMES = [f"other-{number}".ljust(128, "x") for number in range(32)]
+LARGE = NewEvent.json("T", "x" * 10_000)
+PLAIN = AppendRequest((append_part("own-{t}", NewEvent.json("T"), "any"),))
+WRITER = User("writer", grants=(grant("append", streams="own-*", tags="t"),))
+
+
+class Field(NamedTuple):
+    value: object
+    """A value other than the default, and a large one if the field has no fixed size."""
+    role: str | None
+    """The role that `WRITER` lacks for this value."""
+    in_protocol_2: bool
+    """Whether a node of release 0.3 can serve it."""
+
+
+FIELDS = {
+    "parts": Field((append_part("other", LARGE, "any", compress=False),), "append", True),
+    "expected_tag": Field(7, None, True),
+    "marks": Field(tuple(Mark(name, 1, 0) for name in NAMES), "consume", True),
+    "partition": Field(7, None, True),
+    "timestamp_us": Field(7, "admin", True),
+    "after_us": Field(7, None, True),
+    "labels": Field((tuple(NAMES),), None, False),
+    "condition": Field(Condition([Match(NAMES, NAMES)]), "read", False),
+    "checks": Field(tuple(StreamCheck(name, 1) for name in NAMES), "read", False),
+    "timers": Field(
+        tuple(timers_of("other", [Timer(name, timedelta(1), LARGE, NAMES) for name in NAMES])),
+        "append",
+        False,
+    ),
+    "cancelled_timers": Field(tuple(cancellations_of("other", NAMES)), "append", False),
+    "firing": Field(Firing(), None, False),  # the service takes it from no caller
+}
+
+
+def with_field(name: str) -> AppendRequest:
+    return PLAIN._replace(**{name: FIELDS[name].value})
+
+
+def test_every_field_has_a_row() -> None:
+    assert tuple(FIELDS) == AppendRequest._fields
+    assert [name for name in FIELDS if with_field(name) == PLAIN] == []
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_a_request_is_charged_at_least_its_size_on_the_wire(name: str) -> None:
+    request = with_field(name)
+    assert RequestContext(request, 0, 0, 0, False, print).size >= len(pack(request))
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_a_field_needs_its_grant(name: str) -> None:
+    denied = refusal(WRITER, with_field(name))
+    assert (denied and denied.details["role"]) == FIELDS[name].role
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_a_node_of_protocol_2_gets_only_the_fields_that_it_knows(name: str) -> None:
+    adapter = DiallerAdapter(SimpleNamespace(node_id="n1", partition_count=8, log_format=3))
+    try:
+        adapter.request(1, with_field(name))
+    except UpgradeRequired:
+        assert not FIELDS[name].in_protocol_2
+    else:
+        assert FIELDS[name].in_protocol_2
