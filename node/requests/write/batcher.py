@@ -280,7 +280,7 @@ class Batcher:
                 and context.user
                 and (bytes_max := self._tag_bytes_of(context.user)) is not None
             ):
-                decision = charge_quota(decision, context.user, bytes_max, backlog.view, request.timers)
+                decision = charge_quota(decision, context.user, bytes_max, backlog.view, request)
         except Corrupt as damage:
             self._driver.quarantine(partition, damage)
             self._retry(context)

@@ -7,15 +7,15 @@ counted, starting with their first append under the quota.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from hashlib import blake2b
 
-from allsource.storage.model.append import DecisionLog, size_of
+from allsource.storage.model.append import AppendRequest, DecisionLog
 from allsource.storage.model.entry import Mark, NewAppend, append_with
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX, tag_of
-from allsource.storage.model.timers import SetTimer
+from allsource.storage.model.timer_records import timers_in
 
 LIMIT = "tag_bytes"
 
@@ -29,19 +29,19 @@ def mark_of(user: str, tag: str) -> str:
 
 
 def charge_quota(
-    new: NewAppend, user: str, bytes_max: int, marks: DecisionLog, timers: Sequence[SetTimer] = ()
+    new: NewAppend, user: str, bytes_max: int, marks: DecisionLog, request: AppendRequest | None = None
 ) -> NewAppend:
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
-    exceed `bytes_max`. The event of one of its `timers` counts now, and not when it fires."""
+    exceed `bytes_max`. The timers that its `request` changes count now, and not when they fire."""
     added: dict[str, int] = {}
     for part in new.append.parts:
         if part.first_tag_number:
             tag = tag_of(part.stream)
             size = sum([chunk.stored_size for chunk in part.chunks]) + label_bytes([part.labels])
             added[tag] = added.get(tag, 0) + size
-    for timer in timers:
-        if tag := tag_of(timer.stream):
-            added[tag] = added.get(tag, 0) + size_of(timer.chunks)
+    if request is not None and (request.timers or request.cancelled_timers):
+        for tag, size in _timer_bytes(new, request, marks):
+            added[tag] = added.get(tag, 0) + size
     moved = []
     for tag, size in added.items():
         name = mark_of(user, tag)
@@ -60,3 +60,15 @@ def charge_quota(
     return NewAppend(
         append_with(new.append.parts, (*new.append.marks, *moved), new.append.timers), new.data
     )
+
+
+def _timer_bytes(new: NewAppend, request: AppendRequest, log: DecisionLog) -> Iterator[tuple[str, int]]:
+    """The tag and size of each timer record. One that only removes timers is free, so that a user at the
+    quota can still cancel them."""
+    with_new = {timer.stream for timer in request.timers}
+    for record in new.append.timers:
+        after = timers_in(record.content)
+        if (tag := tag_of(after.stream)) and (
+            after.stream in with_new or len(after.pending) == len(log.timers(after.stream)[0].pending)
+        ):
+            yield tag, len(record.content)

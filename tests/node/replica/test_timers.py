@@ -138,3 +138,18 @@ def test_the_event_of_a_timer_counts_for_the_quota_when_it_is_set():
     ]
     path.settle()
     assert [type(answer) for [answer] in asked] == [AppendResult, AccessDenied]
+
+
+def test_the_quota_counts_what_timers_store_and_lets_them_be_cancelled():
+    path = WritePath(tag_bytes=400)
+    asked = [
+        path.ask(request("a{x}", **changes), user="ada")[1]
+        for changes in (
+            {"timers": [timer("a", labels=[letter * 120 for letter in "abcd"])]},
+            {"timers": [timer("a", data="x" * 280)]},
+            {"cancel_timers": ["never set"]},
+            {"cancel_timers": ["a"]},
+        )
+    ]
+    path.settle()
+    assert [type(answer) for [answer] in asked] == [AccessDenied, AppendResult, AccessDenied, AppendResult]
