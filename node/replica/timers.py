@@ -41,6 +41,10 @@ PAUSE_US = 1_000_000
 """The pause between two counts, and after a failure."""
 OVERDUE_STREAMS_MAX = 256
 """The most streams of a partition whose overdue timers are counted."""
+_NO_CLOCK = (
+    "the cluster has other machines, and none has reported its clock, so this node cannot confirm that they"
+    " are due. Start another machine, or apply a config file without the missing ones"
+)
 
 
 @dataclass(slots=True)
@@ -90,6 +94,7 @@ class Timers:
         self._timestamp_us = timestamp_us
         self._log = log
         self._failures = LogBackoff(steady_us)
+        self._no_clock = LogBackoff(steady_us)
         self._partitions: dict[int, _Partition] = {}
         self._turn = asyncio.Lock()
         """Only one page of all partitions is read in a loop iteration."""
@@ -118,6 +123,8 @@ class Timers:
             self._start(partition, state, self._count)
             if state.role[1] and (commit != state.seen_commit or now_us >= state.next_us):
                 self._start(partition, state, self._fire)
+            if state.role[1] and not now_us and state.counts.overdue and self._no_clock.holds():
+                self._log.warning("timers are postponed", partition=partition, reason=_NO_CLOCK)
 
     def stop(self) -> None:
         """Abandon all work."""

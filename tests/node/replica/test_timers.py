@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -123,6 +124,20 @@ async def test_a_full_disk_postpones_timers_and_every_node_reports_them(monkeypa
         done = {"pending": 1, "overdue": 0, "late_ms": 0}
         await until(lambda: all(view.describe()["timers"] == done for view in cluster.views.values()))
         assert sum(member.timers.fired for member in cluster.members.values()) == 1
+
+
+async def test_a_leader_that_knows_no_other_clock_says_why_timers_wait(monkeypatch):
+    cluster, log = Cluster(1), mock.Mock()
+    async with cluster:
+        timers = cluster.members["n1"].timers
+        with monkeypatch.context() as patch:
+            patch.setattr(timers, "_log", log)
+            patch.setattr(timers, "_earliest_us", lambda: 0)
+            await append(cluster, STREAMS[0], timers=[timer("t", NOW)])
+            await until(lambda: log.warning.called)
+            assert "reported its clock" in log.warning.call_args.kwargs["reason"]
+            assert not has_fired(cluster, STREAMS[0])
+        await until(lambda: has_fired(cluster, STREAMS[0]))
 
 
 async def test_a_client_cannot_move_the_queue():
