@@ -88,6 +88,11 @@ class _Source(click.Path):
     help="With --until or --backup, bring back events that a user or retention deleted or erased later.",
 )
 @click.option(
+    "--revive-timers",
+    is_flag=True,
+    help="With --until, accept pending timers whose cancellation may have been scavenged.",
+)
+@click.option(
     "--all-events",
     is_flag=True,
     help="Also restore the checkpoints' events after the consistent cut. The partitions then end at"
@@ -101,6 +106,7 @@ def restore(
     backup_id: str | None,
     until_us: int | None,
     undelete: bool,
+    revive_timers: bool,
     all_events: bool,
     as_json: bool,
 ) -> int:
@@ -132,6 +138,8 @@ def restore(
         raise click.UsageError(
             "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
         )
+    if revive_timers and until_us is None:
+        raise click.UsageError("--revive-timers applies only with --until")
     if archive is not None and all_events:
         raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
     settings = load_settings(file)
@@ -156,7 +164,12 @@ def restore(
             line = ProgressLine("restored", "positions")
             undo.callback(line.end)
             restoring = BackupRestore(
-                archive, backup_id=backup_id, until_us=until_us, undelete=undelete, progress=line.passed
+                archive,
+                backup_id=backup_id,
+                until_us=until_us,
+                undelete=undelete,
+                revive_timers=revive_timers,
+                progress=line.passed,
             )
             highest, warnings, backup_id = restoring.highest_copy, restoring.warnings, restoring.manifest.id
             missing = restoring.missing

@@ -15,12 +15,13 @@ from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_deletions import LaterDeletions
-from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
+from allsource.storage.model.restore_point import MARGIN_US, DoubtfulTimers, RestorePoint
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.times import as_microseconds, read_time, rfc3339
 from allsource.storage.rocksdb.restoring import Restore
 
 _ENTRIES_AT_ONCE = 1000
+_STREAMS_NAMED = 10
 _ADVICE = "`allsource backup verify` shows which backups are intact, and --backup selects one"
 
 
@@ -34,6 +35,7 @@ class BackupRestore(Restore):
         backup_id: str | None,
         until_us: int | None,
         undelete: bool,
+        revive_timers: bool,
         progress: Callable[[int, float | None], None],
     ) -> None:
         """Changes nothing. Raises `InvalidRequest` for a point that cannot or must not be restored,
@@ -65,6 +67,7 @@ class BackupRestore(Restore):
         self._later = self._later_deletions(
             [backup_id for backup_id in ids if backup_id > manifest.id], undelete=undelete
         )
+        self._check_timers(revive_timers=revive_timers)
         for partition, later in self._later.items():
             for segment in self._segments(partition):
                 for entry in takewhile(
@@ -127,6 +130,30 @@ class BackupRestore(Restore):
             for segment in self.manifest.logs[partition]
         )
 
+    def _check_timers(self, *, revive_timers: bool) -> None:
+        """Without `revive_timers`, raises `InvalidRequest` if a cancelled timer may be pending again."""
+        streams = sorted(
+            stream
+            for partition in range(len(self._ends))
+            if not revive_timers and self._is_scavenged(partition)
+            for stream in self._doubtful_timers(partition)
+        )
+        if streams:
+            named = ", ".join(map(repr, streams[:_STREAMS_NAMED]))
+            more = f" and {len(streams) - _STREAMS_NAMED:,} more" if streams[_STREAMS_NAMED:] else ""
+            raise InvalidRequest(
+                f"timers of {named}{more} may have been cancelled by that time, and would fire after the"
+                " restore: their changes were scavenged before the backup copied them. Restore a whole"
+                " backup (--backup without --until), or pass --revive-timers to accept that"
+            )
+
+    def _doubtful_timers(self, partition: int) -> list[str]:
+        doubtful = DoubtfulTimers(self._ends[partition].index)
+        for entry in (each for segment in self.manifest.logs[partition] for each in self._entries(segment)):
+            if not doubtful.read(entry):
+                break
+        return doubtful.streams
+
     def _later_deletions(self, later_ids: list[str], *, undelete: bool) -> dict[int, LaterDeletions]:
         """By partition, the deletions after the restore point that affect the result. Without `undelete`,
         raises `InvalidRequest` unless retention can have made them all."""
@@ -148,8 +175,8 @@ class BackupRestore(Restore):
             self.warnings.append(
                 "that time may lie in scavenged history, which lacks old positions of marks and consumer"
                 " groups. They may return to an earlier state. So may timers whose later changes were"
-                " scavenged before the backup copied them: one may be missing, or pending although it was"
-                " cancelled"
+                " scavenged before the backup copied them: one may be missing, or with --revive-timers"
+                " pending although it was cancelled"
             )
         if undelete:
             if deleting:

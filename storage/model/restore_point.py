@@ -202,6 +202,31 @@ class RestoredTimers:
         return () if count == self.pending else (Mark(COUNT_MARK, self.pending, generation + 1),)
 
 
+class DoubtfulTimers:
+    """Reads one partition's whole log, and finds the streams whose pending timers at the index `end` may
+    have been cancelled by then. Scavenging removes a superseded timer record, and leaves only a gap in the
+    revisions, which does not tell whether the record came before `end` or after it."""
+
+    def __init__(self, end: int) -> None:
+        self._end = end
+        self._pending: dict[str, tuple[int, set[bytes]]] = {}
+        """By a stream's mark, its revision and the event ids of its timers, until its next record."""
+        self.streams: list[str] = []
+
+    def read(self, entry: Entry) -> bool:
+        """Take the next entry. Returns whether later ones matter. Raises `Corrupt`."""
+        for append in entry.appends if entry.needs_deletions else ():
+            for name, content in append.timers:
+                timers, before = timers_in(content), self._pending.pop(name, None)
+                ids = {timer.event[0] for timer in timers.pending}
+                if entry.index <= self._end:
+                    if ids:
+                        self._pending[name] = timers.revision, ids
+                elif before is not None and timers.revision > before[0] + 1 and not before[1] <= ids:
+                    self.streams.append(timers.stream)
+        return entry.index < self._end or bool(self._pending)
+
+
 def moving_marks(state: PartitionState, marks: tuple[Mark, ...]) -> PartitionWrite:
     """The write that appends and commits these marks, in a log that no node has open."""
     return committed_append(state, NewAppend(Append((), marks), ()))

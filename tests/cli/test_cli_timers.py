@@ -173,3 +173,25 @@ async def test_a_restore_brings_back_the_timers_of_its_time(tmp_path, capsys):
                 await client.append("a", [], cancel_timers=["payment"])
             await nodes.shows("n1", lambda view: view["timers"]["pending"] == 1)
             assert await names(client, "a") == [remaining]
+
+
+async def test_a_restore_refuses_to_revive_a_timer_whose_cancellation_was_scavenged(tmp_path, capsys):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site = Site(tmp_path, capsys)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
+        for stream in ("paid{t}", "open{t}"):
+            await client.append(stream, event(), timers=[timer("payment")])
+        await site.backup()
+        await client.append("open{t}", event(), timers=[timer("reminder")])
+        paid = await client.append("paid{t}", event("Paid"), cancel_timers=["payment"])
+        for stream in ("paid{t}", "open{t}"):
+            await client.append(stream, event(), timers=[timer("review")])
+        site.scavenge()
+        await site.backup()
+    until = "--until", rfc3339(paid.timestamp_us)
+    status, said = site.restore(*until)
+    assert (status, "timers of 'paid{t}' may" in str(said)) == (2, True), said
+    assert not (site.new.parent / "n1").exists()
+    for options, count in (((), 4), ((*until, "--revive-timers"), 2)):
+        status, said = site.restore(*options)
+        assert (status, said["pending_timers"]) == (0, count)

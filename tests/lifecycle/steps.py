@@ -632,7 +632,7 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
     moment, point = chosen.moment, ("--backup", chosen.id)
     if until and chosen.earlier:
         moment = chosen.earlier[max(0, len(chosen.earlier) - 1 - until)]
-        point = "--until", rfc3339(moment.time_us)
+        point = "--until", rfc3339(moment.time_us), "--revive-timers"
     model, cluster = deepcopy(moment.model), world.new_cluster(on_rocksdb=True)
     words = "restore", chosen.directory, "--into", cluster.config, *point, "--json"
     await interrupt_restore(world, chosen, cluster, *words, *["--undelete"] * undelete)
