@@ -46,7 +46,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.append import settles
 from allsource.storage.model.backoff import backoff_s
-from allsource.storage.model.clock import is_administrative
+from allsource.storage.model.clock import after_rejection
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -131,6 +131,8 @@ class Call(msgspec.Struct, eq=False):
     refused_by: set[str] | None = None
     """The nodes that reported a missing quorum."""
     last_error: AllsourceError | None = None
+    observed_us: int = 0
+    """The timestamp after which the caller has asked, with `observe`, to order this append."""
 
     @property
     def writes(self) -> bool:
@@ -173,8 +175,10 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
             call.may_have_happened |= call.writes
             return RetryAction.LATER
         case TimestampAhead() if not asked_to_wait_s(error):
-            if isinstance(call.request, AppendRequest) and is_administrative(call.request):
-                call.request = call.request._replace(after_us=0)
+            if isinstance(call.request, AppendRequest) and (
+                request := after_rejection(call.request, error, call.observed_us)
+            ):
+                call.request = request
                 return RetryAction.LATER
             return RetryAction.LATER if call.may_have_happened else RetryAction.SETTLE
         case Unavailable():

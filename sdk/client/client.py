@@ -477,14 +477,26 @@ class Client:
             for chunk in part.chunks:
                 size += len(chunk.data) + _REQUEST_BYTES
         if self._inflight.try_enter(size):
-            return dispatcher.start(request, partition, wait_s, size).future
-        return self._append_after_waiting(dispatcher, request, partition, wait_s, size)
+            call = dispatcher.start(request, partition, wait_s, size)
+            call.observed_us = self._clock.observed_us
+            return call.future
+        return self._append_after_waiting(
+            dispatcher, request, partition, wait_s, size, self._clock.observed_us
+        )
 
     async def _append_after_waiting(
-        self, dispatcher: Dispatcher, request: AppendRequest, partition: int, wait_s: float, size: int
+        self,
+        dispatcher: Dispatcher,
+        request: AppendRequest,
+        partition: int,
+        wait_s: float,
+        size: int,
+        observed_us: int,
     ) -> AppendResult:
         wait_s = await self._wait_for_capacity(size, wait_s)
-        result: AppendResult = await dispatcher.start(request, partition, wait_s, size).future
+        call = dispatcher.start(request, partition, wait_s, size)
+        call.observed_us = observed_us
+        result: AppendResult = await call.future
         return result
 
     # -- reading

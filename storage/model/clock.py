@@ -25,7 +25,7 @@ from allsource.storage.model.times import rfc3339
 
 AHEAD_MAX_US = 5_000_000
 GIVEN_UP = "later appends are not ordered after events that are dated in the future: %s"
-"""The warning that a writer logs, because the code that gets the error may just retry."""
+"""The warning that a writer logs, because the append is usually just sent again."""
 _CREEP_US = 1_000_000
 """A partition that is dated in the future advances by a microsecond for each entry. This allows for a
 million of them."""
@@ -70,6 +70,17 @@ def is_administrative(request: AppendRequest) -> bool:
     return bool(request.marks) and not request.timers
 
 
+def after_rejection(
+    request: AppendRequest, error: TimestampAhead, observed_us: int
+) -> AppendRequest | None:
+    """The append to send in place of one that was too far ahead. None if it cannot be ordered after
+    `observed_us`, which its caller has asked for: only the caller can accept that."""
+    now_us = error.details.get("now_us")
+    if isinstance(now_us, int) and observed_us <= now_us + AHEAD_MAX_US:
+        return request._replace(after_us=max(now_us, observed_us))
+    return request._replace(after_us=0) if is_administrative(request) else None
+
+
 def newest_timestamp(result: object) -> int:
     """The highest timestamp that a request's result shows, or 0. A page is in the order of time, forward or
     backward, so its ends suffice."""
@@ -85,11 +96,21 @@ def newest_timestamp(result: object) -> int:
 class HybridClock:
     """The highest timestamp that one writer has seen. `steady_s` is a monotonic clock, in seconds."""
 
-    __slots__ = ("_given_us", "_ignored_us", "_limit_base_us", "_partition", "_steady_s", "seen_us")
+    __slots__ = (
+        "_given_us",
+        "_ignored_us",
+        "_limit_base_us",
+        "_partition",
+        "_steady_s",
+        "observed_us",
+        "seen_us",
+    )
 
     def __init__(self, steady_s: Callable[[], float]) -> None:
         self._steady_s = steady_s
         self.seen_us = 0
+        self.observed_us = 0
+        """The highest timestamp that `observe` has brought, unless it was given up."""
         self._partition = -1
         """The only partition in which `seen_us` was seen, if that is known."""
         self._given_us = 0
@@ -114,6 +135,7 @@ class HybridClock:
             raise InvalidRequest(
                 f"observe takes an Event or an AppendResult with its timestamp, not {describe_value(seen)}"
             )
+        self.observed_us = max(self.observed_us, timestamp_us)
         if timestamp_us > self.seen_us:
             self.seen_us = self._given_us = timestamp_us
         if timestamp_us == self.seen_us:
@@ -147,7 +169,9 @@ class HybridClock:
             self._ignored_us = max(self._ignored_us, after_us + _CREEP_US)
             self._limit_base_us = now_us + AHEAD_MAX_US - self._steady_us()
         if now_us + AHEAD_MAX_US < self.seen_us <= max(after_us, self._ignored_us):
-            self.seen_us, self._partition = now_us, -1
+            if self.observed_us > now_us + AHEAD_MAX_US:
+                self.observed_us = 0
+            self.seen_us, self._partition = max(now_us, self.observed_us), -1
 
     def _steady_us(self) -> int:
         return int(self._steady_s() * 1e6)

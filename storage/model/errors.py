@@ -315,7 +315,7 @@ class DiskFull(Unavailable):
 
 
 class TimestampAhead(Unavailable):
-    """The writer has seen a timestamp that is more than 5 s ahead of the leader's clock.
+    """The writer has asked, with `observe`, for a timestamp more than 5 s ahead of the leader's clock.
 
     A client or repository then gives that timestamp up, so the next attempt can succeed.
     """

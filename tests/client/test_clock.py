@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
@@ -142,7 +143,7 @@ async def test_a_client_waits_for_a_clock_that_catches_up_in_time(
 
 
 async def test_a_partition_in_the_future_stays_usable_and_drags_no_other(
-    node: MemoryNode, clock: Clock
+    node: MemoryNode, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     event = partial(NewEvent.json, "T", 1)
     async with node.client() as client:
@@ -151,12 +152,38 @@ async def test_a_partition_in_the_future_stays_usable_and_drags_no_other(
         clock.now_us -= DAY_US
         try:
             assert (await client.append(CAUSE, event())).timestamp_us == future_us + 1
-            with pytest.raises(TimestampAhead):
-                await client.append(EFFECT, event())
+            results = await asyncio.gather(*[client.append(EFFECT, event()) for _ in range(3)])
+            assert all(result.timestamp_us < clock.now_us + 10 for result in results)
+            assert [each.levelname for each in caplog.records if each.name == "allsource.clock"] == [
+                "WARNING"
+            ]
             for _ in range(3):
                 await client.read_stream(CAUSE)
                 await client.append(CAUSE, event())
                 assert (await client.append(EFFECT, event())).timestamp_us < clock.now_us + 10
+        finally:
+            clock.now_us += DAY_US
+
+
+@pytest.mark.parametrize("ahead_us", [2_000_000, DAY_US])
+async def test_only_an_observed_timestamp_beyond_the_limit_fails_appends(
+    node: MemoryNode, clock: Clock, ahead_us: int
+) -> None:
+    event = partial(NewEvent.json, "T", 1)
+    async with node.client() as client:
+        clock.now_us += DAY_US
+        future = await client.append(CAUSE, event())
+        clock.now_us -= DAY_US
+        try:
+            client.observe(future._replace(timestamp_us=clock.now_us + ahead_us))
+            appends = [client.append(EFFECT, event()) for _ in range(3)]
+            for outcome in await asyncio.gather(*appends, return_exceptions=True):
+                if ahead_us > AHEAD_MAX_US:
+                    assert isinstance(outcome, TimestampAhead)
+                else:
+                    assert isinstance(outcome, AppendResult)
+                    assert outcome.timestamp_us > clock.now_us + ahead_us
+            assert (await client.append(EFFECT, event())).timestamp_us < clock.now_us + AHEAD_MAX_US
         finally:
             clock.now_us += DAY_US
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
-from allsource.client import AppendResult, Client, TimestampAhead
+from allsource.client import Client
 from tests.lifecycle.machines import Kill, Machines
 from tests.storage.postgres_server import PostgresServer
 
@@ -29,20 +28,10 @@ SECRET = "lifecycle-clients"
 _PORTS = cycle(free_ports(200, span=2))
 
 
-class RetryingClient(Client):
-    """Repeats an append after `TimestampAhead`, as the manual advises."""
-
-    rejected_timestamps = 0
-
-    def _append(self, *arguments: Any, **options: Any) -> Awaitable[AppendResult]:
-        return self._append_patiently(partial(super()._append, *arguments, **options))
-
-    async def _append_patiently(self, append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:
-        while True:
-            try:
-                return await append()
-            except TimestampAhead:
-                self.rejected_timestamps += 1
+class WatchedClient(Client):
+    @property
+    def has_given_up_a_timestamp(self) -> bool:
+        return self._clock._ignored_us > 0
 
 
 class Cluster:
@@ -123,10 +112,10 @@ class Cluster:
         self.config.touch(mode=0o600)
         self.config.write_text(yaml.safe_dump(settings))
 
-    def client(self) -> RetryingClient:
+    def client(self) -> WatchedClient:
         """A client that does not compress, so that a search of the files finds the events' data."""
         addresses = [f"{node['host']}:{node['port']}" for node in self.members.values()]
-        return RetryingClient(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
+        return WatchedClient(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
 
     def urls(self) -> list[str]:
         """The HTTP address of each machine's first node, whether it runs or not."""

@@ -30,7 +30,7 @@ def causes_come_first(world: World, keys: Sequence[bytes], reader: str) -> None:
 
 async def ordered_scan_is_true(world: World) -> None:
     """An ordered scan has each readable event once, after its causes."""
-    is_due = world.model.may_be_postdated or not world.client.rejected_timestamps
+    is_due = world.model.may_be_postdated or not world.client.has_given_up_a_timestamp
     require(is_due, "an append was rejected for its timestamp, though no event is dated in the future")
     page = (2, 1000)[world.step % 2]
     keys = [key_of(event) async for event in world.client.scan(ordered=True, page=page)]

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from tests.lifecycle.applications import GROUPS, SUBSCRIBERS, Group, Subscriber
-from tests.lifecycle.cluster import TIMEOUT_S, Cluster, RetryingClient
+from tests.lifecycle.cluster import TIMEOUT_S, Cluster, WatchedClient
 from tests.lifecycle.machines import Machines, Output
 from tests.lifecycle.model import Model
 from tests.storage.postgres_server import PostgresServer
@@ -57,7 +57,7 @@ class World:
     """The current cluster with its model, and what outlives a cluster: applications, backups and clocks."""
 
     cluster: Cluster
-    client: RetryingClient
+    client: WatchedClient
 
     def __init__(
         self, machines: Machines, directory: Path, postgres: PostgresServer | None, seed: int, patience: int

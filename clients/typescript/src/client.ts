@@ -48,8 +48,8 @@ export class Client {
 
   /** Orders later appends after an event that another client has read, or after that client's `clock`. */
   observe(seen: Pick<RecordedEvent, "timestamp"> | number): void {
-    if (typeof seen !== "number") this.#transport.clock.observe(seen.timestamp);
-    else if (Number.isSafeInteger(seen)) this.#transport.clock.advance(seen);
+    if (typeof seen !== "number") this.#transport.clock.ask(seen.timestamp);
+    else if (Number.isSafeInteger(seen)) this.#transport.clock.ask(seen);
     else throw invalid(`observe takes an event or the clock of a client, not ${seen}`);
   }
 

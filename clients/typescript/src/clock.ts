@@ -8,6 +8,8 @@ const CREEP = 1_000_000;
 export class Clock {
   /** The highest timestamp that the client has seen. */
   seen = 0;
+  /** The highest timestamp that the application has passed to `observe`, unless it was given up. */
+  asked = 0;
   /** Timestamps up to this one were rejected, and are ignored while they are beyond the leader's limit. */
   #ignored = 0;
   /** That limit, minus the monotonic clock. */
@@ -20,8 +22,14 @@ export class Clock {
 
   /** Advances to an RFC 3339 time in UTC. */
   observe(time: string): void {
-    const fraction = time.slice("2026-01-31T12:00:00.".length, -1).padEnd(6, "0");
-    this.advance(Date.parse(`${time.slice(0, 19)}Z`) * 1000 + Number(fraction));
+    this.advance(microseconds(time));
+  }
+
+  /** Advances to a timestamp after which the application wants its appends ordered. */
+  ask(time: string | number): void {
+    const timestamp = typeof time === "number" ? time : microseconds(time);
+    this.advance(timestamp);
+    if (timestamp > this.asked && timestamp <= this.seen) this.asked = timestamp;
   }
 
   /**
@@ -31,6 +39,17 @@ export class Clock {
   giveUp(rejected: number, leaderTime: number): void {
     this.#ignored = Math.max(this.#ignored, rejected + CREEP);
     this.#limitBase = leaderTime + AHEAD_MAX - performance.now() * 1000;
-    if (this.seen > leaderTime + AHEAD_MAX && this.seen <= this.#ignored) this.seen = leaderTime;
+    if (!isTooFarAhead(this.seen, leaderTime) || this.seen > this.#ignored) return;
+    if (isTooFarAhead(this.asked, leaderTime)) this.asked = 0;
+    this.seen = Math.max(leaderTime, this.asked);
   }
+}
+
+export function isTooFarAhead(timestamp: number, leaderTime: number): boolean {
+  return timestamp > leaderTime + AHEAD_MAX;
+}
+
+function microseconds(time: string): number {
+  const fraction = time.slice("2026-01-31T12:00:00.".length, -1).padEnd(6, "0");
+  return Date.parse(`${time.slice(0, 19)}Z`) * 1000 + Number(fraction);
 }

@@ -1,6 +1,6 @@
 /** Sends requests to the node in use, and retries them on the others until the deadline. */
 
-import { Clock } from "./clock.js";
+import { Clock, isTooFarAhead } from "./clock.js";
 import { type CallOptions, invalid, OutcomeUnknownError, RejectedError, UnavailableError } from "./errors.js";
 import { rejectUnknown } from "./events.js";
 import { type Failure, failureOfNetwork, failureOfResponse, settlesAppend } from "./failures.js";
@@ -195,10 +195,11 @@ export class Transport {
       signal?.throwIfAborted();
       const round = Math.floor(attempt / this.#urls.length);
       const limitMs = Math.min(holdMs + firstLimitMs * 2 ** round, deadline - performance.now());
+      const { asked } = this.clock;
       const outcome = await this.#attempt(url, request, limitMs, signal, read);
       if ("value" in outcome) return outcome;
 
-      const { error, definite, remedy, waitMs } = this.#learnTime(request, outcome);
+      const { error, definite, remedy, waitMs } = this.#learnTime(request, outcome, asked);
       request.mayHaveArrived ||= !definite;
       signal?.throwIfAborted();
       if (remedy === "none") throw error;
@@ -216,12 +217,13 @@ export class Transport {
     }
   }
 
-  /** Gives up a timestamp that is too far ahead. Only the caller can accept that events lose their order. */
-  #learnTime({ write, mayHaveArrived }: Request, failure: Failure): Failure {
+  /** Gives up a timestamp that is too far ahead. If the caller has `asked` for it, the caller must know. */
+  #learnTime({ write, mayHaveArrived }: Request, failure: Failure, asked: number): Failure {
     const { code, details } = failure.error;
     if (code !== "timestamp_ahead" || failure.remedy === "wait") return failure;
     this.clock.giveUp(Number(details.after_us), Number(details.now_us));
-    return write?.eventIds.length && !mayHaveArrived ? failure : { ...failure, remedy: "wait" };
+    const isReported = isTooFarAhead(asked, Number(details.now_us)) && !mayHaveArrived;
+    return isReported && write?.eventIds.length ? failure : { ...failure, remedy: "wait" };
   }
 
   async #attempt<T>(

@@ -221,11 +221,17 @@ test("appends carry the highest timestamp, until a leader finds it too far ahead
   const { client, sent } = scripted([at(9e9), at(5), ahead, at(9e9 + 1), at(2000)]);
   await client.append("s", EVENT);
   await client.append("s", EVENT);
-  assert.equal((await failure(client.append("s", EVENT), RejectedError)).code, "timestamp_ahead");
   await client.append("s", EVENT);
   await client.append("s", EVENT);
   const carried = sent.map(({ headers }) => Number(headers["x-allsource-clock"] ?? 0));
   assert.deepEqual([carried, client.clock], [[0, 9e9, 9e9, 1000, 1000], 2000]);
+});
+
+test("an observed timestamp that is too far ahead fails one append", async () => {
+  const { client } = scripted([refusal(409, "timestamp_ahead", { after_us: 9e9, now_us: 1000 }), appended]);
+  client.observe(9e9);
+  assert.equal((await failure(client.append("s", EVENT), RejectedError)).code, "timestamp_ahead");
+  await client.append("s", EVENT);
 });
 
 test("a deletion is not held up by a timestamp that is too far ahead", async () => {
