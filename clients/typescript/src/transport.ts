@@ -75,6 +75,8 @@ interface Success<T> {
 }
 
 const CLOCK_HEADER = "x-allsource-clock";
+/** The requests after which a node stores a group's position, which must be dated after the handler's output. */
+const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
 const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */
 const NODE_SHARE = 0.8;
@@ -263,7 +265,8 @@ export class Transport {
     const { token, foundingId } = this.#options;
     const headers: Record<string, string> = {};
     if (request.body !== null) headers["content-type"] = "application/json";
-    if (request.write && this.clock.seen) headers[CLOCK_HEADER] = String(this.clock.seen);
+    const isDated = request.write !== undefined || SETTLES_BATCH.test(request.target);
+    if (isDated && this.clock.seen) headers[CLOCK_HEADER] = String(this.clock.seen);
     if (foundingId !== undefined) headers["x-allsource-founding-id"] = headerValue("foundingId", foundingId);
     if (token !== undefined) {
       const get = async () => headerValue("the token", typeof token === "function" ? await token() : token);

@@ -85,6 +85,10 @@ class HostedMember:
         """Start the lease again."""
         self._expires = self._now() + self.lease_ms / 1000
 
+    def observe(self, timestamp_us: int) -> None:
+        """See `MemberStore.observe`."""
+        self._store.observe(timestamp_us)
+
     async def until_started(self, wait_s: float, is_connected: Callable[[], bool]) -> None:
         """Wait until the group's start is stored. Otherwise leave, and raise as `fetch` does, or
         `Unavailable`."""

@@ -37,7 +37,8 @@ from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import TIMEOUT_MS, PendingResult
 from allsource.storage.model.append import append_part
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.errors import Overloaded
+from allsource.storage.model.clock import with_after
+from allsource.storage.model.errors import Overloaded, TimestampAhead
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.group_filter import GroupFilter
@@ -220,11 +221,26 @@ class MemberStore(ServiceStore):
         self.admission = admission
         self.coordinator_heard = self._loop.time()
         """When a heartbeat last got a response."""
+        self._seen_us = 0
+
+    def observe(self, timestamp_us: int) -> None:
+        """Date all further writes later than a timestamp that the worker has seen. A restore to a time then
+        keeps no position without the output before it."""
+        self._seen_us = max(self._seen_us, timestamp_us)
 
     def _left_ms(self) -> int:
         return TIMEOUT_MS
 
     async def ask(self, asked: AppendRequest | ReadRequest, kind: type[_R]) -> _R:
+        if isinstance(asked, AppendRequest):
+            seen_us = self._seen_us
+            try:
+                return await super().ask(with_after(asked, seen_us), kind)
+            except TimestampAhead as ahead:
+                if "retry_after_ms" in ahead.details:
+                    raise
+                if self._seen_us == seen_us:  # a wrong clock must not block the group
+                    self._seen_us = ahead.details.get("now_us", 0)
         result = await super().ask(asked, kind)
         if isinstance(asked, GroupHeartbeat):
             self.coordinator_heard = self._loop.time()

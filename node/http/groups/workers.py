@@ -312,6 +312,7 @@ class WorkerRoutes:
         target, body = await self._target_of(request), await read_object(request, kind, BODY_BYTES_MAX)
 
         async def serve(member: HostedMember) -> web.Response:
+            member.observe(clock_in(request))
             act(member.batches, body)
             return respond(request, _lease(member))
 
@@ -414,6 +415,7 @@ async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: Host
         "warnings": member.warnings.take(),
     }
     advance_clock(request, max([seen_us, *(event.timestamp_us for event in events)]))
+    member.observe(max([0, *(event.timestamp_us for event in events)]))
     form = preferred_type(request, VALUE_TYPES)
     return answer(await context.work(size // 2, partial(events_body, form, fields, events)), form)
 

@@ -230,6 +230,17 @@ async def test_a_join_fails_if_the_end_is_not_stored_in_time(http, monkeypatch):
         await call(http, "POST", "/v1/groups/g/members", {"prefixes": ["s"], "from": "end"}, timeout="1s")
 
 
+@pytest.mark.parametrize(("ahead_us", "is_followed"), [(4_000_000, True), (10**12, False)])
+async def test_a_position_is_dated_after_the_clock_of_its_worker(client, http, ahead_us, is_followed):
+    seen_us = (await fill(client, "s-1", 1)).timestamp_us + ahead_us
+    member = await join(http)
+    body, clock = {"batch": (await member.next())["batch"]}, {"X-Allsource-Clock": str(seen_us)}
+    async with http.post(f"{member.path}/ack", json=body, headers=clock) as response:
+        assert response.ok
+    await until_state(client, lambda state: not state.lag)
+    assert ((await fill(client, "s-1", 2)).timestamp_us > seen_us) == is_followed
+
+
 async def test_a_failed_event_gets_its_attempts_and_is_parked_with_its_stream(client, http):
     await fill(client, "s-1", "before", "a secret value", "after")
     member = await join(http, attempts=3, poison="park")
