@@ -149,6 +149,11 @@ def cut_mark(name: str, partition: int, history: int) -> str:
     return f"{_MARKS}{name}/cut/{partition}/{history}"
 
 
+def restored_mark(name: str, history: int) -> str:
+    """The name of the mark that the first claim after a restore or a forced recovery sets."""
+    return f"{_MARKS}{name}/restored/{history}"
+
+
 def skip_mark(name: str) -> str:
     """The name of the mark that stores a skip until a member has applied it to its table and to its
     parked events."""

@@ -9,6 +9,7 @@ separate because members of release 0.2 count every crash in the second.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable
 from random import SystemRandom
 from typing import NamedTuple, Protocol
@@ -26,11 +27,13 @@ from allsource.storage.model.groups import (
     mark_of_group,
     parking_mark,
     prefix_mark,
+    restored_mark,
     scope_mark,
     scope_of,
     skip_mark,
     table_mark,
 )
+from allsource.storage.model.history import Lineage, current_history, founding_of
 from allsource.storage.model.prefixes import Prefix, prefix_fields
 
 random = SystemRandom()
@@ -80,6 +83,7 @@ async def claim(
     above: int = 0,
     check_new: Callable[[], Awaitable[None]] | None = None,
     only_new: bool = False,
+    lineage: Lineage = (),
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
@@ -95,7 +99,14 @@ async def claim(
     the generation that fenced this member last, so the second attempt succeeds. `check_new` can raise
     before a group without any position starts. With `only_new`, a group that has started raises
     `AlreadyStarted`, and its holder is not fenced.
+
+    A restore or a forced recovery, which the partition's `lineage` shows, forgets generations that were
+    given out. The first claim after it therefore continues from the time in microseconds, which no count of
+    earlier claims has reached.
     """
+    restored = restored_mark(group, current_history(lineage))
+    is_forked = len(lineage) > len(founding_of(lineage))
+    jumps = is_forked and (await marks.read_mark(partition, restored)).index == 0
     main = await marks.read_mark(partition, mark_of_group(group))
     deleted = await marks.read_mark(partition, deleted_mark(group))
     is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)
@@ -106,6 +117,10 @@ async def claim(
     position, generation = main.position, max(main.generation, deleted.position, above) + 1
     if main.index == 0 and table is None and check_new is not None:
         await check_new()
+    guards: list[Mark] = []
+    if jumps:  # a rival's claim refuses the first mark, and a reset since the reads refuses the second
+        guards = [Mark(restored, 0, 1), Mark(attempts_mark(group), tried.position, generation)]
+        generation = max(generation, time.time_ns() // 1000)
 
     async def take(*others: Mark) -> Mark:
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
@@ -117,7 +132,8 @@ async def claim(
         scope += [
             Mark(prefix_mark(group, n), scope_of(each), generation) for n, each in enumerate(prefixes)
         ]
-        await marks.move_marks(partition, [*taken, parking, kind, *scope, *others])
+        await marks.move_marks(partition, [*taken, parking, kind, *scope, *guards, *others])
+        guards.clear()
         return parking
 
     if is_new:

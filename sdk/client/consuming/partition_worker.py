@@ -285,6 +285,7 @@ class PartitionWorker:
             return await first_of(self._feed, self.source, options.start) - 1
 
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
+        take = partial(take, lineage=self.lineage)
         try:
             claimed = await persist(
                 lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),

@@ -195,6 +195,21 @@ async def test_a_claim_overtakes_the_generation_of_a_table(cluster, db):
     assert projection.applied == [1, 2]
 
 
+async def test_fencing_tokens_rise_across_restores_of_one_backup(cluster):
+    async def token():
+        await Projection(cluster).catch_up()
+        return (await cluster.client.read_mark(0, mark_of_group("g"))).generation
+
+    await cluster.append(1)
+    await cluster.back_up()
+    tokens = [await token(), await token()]
+    for _ in range(2):
+        await cluster.restore()
+        tokens += [await token(), await token()]
+    assert tokens == sorted(set(tokens))
+    assert tokens[-1] - tokens[-2] < 1000
+
+
 async def restore_to_scavenged_time(cluster, projection, monkeypatch):
     """Restore to just after event 2, which the group had not handled. Its marks of then are pruned."""
     monkeypatch.setattr(restore_point, "MARGIN_US", 0)
