@@ -166,6 +166,11 @@ class Batches:
             )
         return self._current
 
+    def is_current(self, batch: Batch) -> bool:
+        """Whether this batch is out, and has all its partitions."""
+        self._drop_if_lost()
+        return self._current is batch
+
     def _drop_if_lost(self) -> None:
         if self._current is not None and any(call.result.done() for call in self._current.calls):
             self.take_back()

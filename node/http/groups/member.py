@@ -14,17 +14,19 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from allsource.client.consuming.consumer import Consumer, has_start, is_releasing
+from allsource.client.consuming.consumer import Consumer, has_start, is_releasing, release
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
-from allsource.client.consuming.retry import pause
+from allsource.client.consuming.retry import pause, persist
 from allsource.client.consuming.store import Access
 from allsource.node.consumer_groups.coordinator import SESSION_US
 from allsource.node.http.errors import MemberGone
 from allsource.node.http.groups.batches import Batch, Batches
 from allsource.node.http.groups.store import MemberStore
-from allsource.storage.model.errors import Unavailable
+from allsource.storage.model.errors import AllsourceError, Unavailable
+from allsource.storage.model.events import Event
+from allsource.storage.model.partition import DELETIONS
 
 POLL_S = 0.2
 """How often a member checks its lease and its partitions, and a fetch its connection."""
@@ -34,6 +36,8 @@ SESSION_S = SESSION_US / 1e6
 """A member that has not reached its coordinator for this long ends, so that its worker tries another node.
 The other members have its partitions by then."""
 WARNINGS_MAX = 100
+CHECKING_S = 5.0
+"""How long a fetch tries to read a batch's events again, before the member releases their partition."""
 
 
 class _Warnings(logging.Handler):
@@ -63,6 +67,7 @@ class HostedMember:
     def __init__(self, name: str, store: MemberStore, options: Options, lease_ms: int) -> None:
         self.name, self.group, self.lease_ms = name, options.group, lease_ms
         self._store, self._admission = store, store.admission
+        self._selection = options.selection
         self._changed = asyncio.Event()
         self._ending = asyncio.Event()
         self.batches = Batches(options.batch, options.retry.attempts, self._changed.set)
@@ -112,10 +117,43 @@ class HostedMember:
             self.renew()
             self._abandon_released()
             batch = self.batches.fetch()
+            if batch is not None and not await self._is_current(batch, is_connected):
+                continue
             if batch is not None or self.warnings.count or self._now() >= end:
                 return batch
             await pause(min(POLL_S, end - self._now()), self._changed)
         return None
+
+    async def _is_current(self, batch: Batch, is_connected: Callable[[], bool]) -> bool:
+        """Whether the batch may be delivered. Its events were prefetched, perhaps before an erasure or a
+        deletion. The member then releases the partition, so that its next claim reads what is stored."""
+        by_partition: dict[int, list[Event]] = {}
+        for event in sorted(batch.events, key=lambda event: event.position):
+            if not event.stream.startswith(DELETIONS):
+                by_partition.setdefault(event.partition, []).append(event)
+        checks = {each: asyncio.create_task(self._still_has(some)) for each, some in by_partition.items()}
+        try:
+            while checks and (await asyncio.wait(checks.values(), timeout=POLL_S))[1]:
+                if not is_connected():
+                    return False
+                self.renew()
+        finally:
+            for check in checks.values():
+                check.cancel()
+        outdated = [partition for partition, check in checks.items() if not check.result()]
+        if self.is_ending or not self.batches.is_current(batch):
+            return False
+        for partition in outdated:
+            release(self._consumer, partition)
+            self.batches.take_back()
+        return not outdated
+
+    async def _still_has(self, events: list[Event]) -> bool:
+        try:
+            async with asyncio.timeout(CHECKING_S):
+                return await persist(partial(self._store.still_has, events, self._selection))
+        except (AllsourceError, TimeoutError):  # the next claim meets the error too, and reports it
+            return False
 
     def _check_running(self) -> None:
         if self._work.done() and not self.is_ending:

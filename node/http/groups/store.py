@@ -26,6 +26,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
     of_types,
 )
+from allsource.cluster.protocol.subscriptions import read_of
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.admission.redaction import Reply
@@ -258,6 +259,20 @@ class MemberStore(ServiceStore):
         page = await self.ask(read, PartitionPage)
         events = page.events()
         return PartitionEvents(page.partition, events, page.last_position, page.next_from, page.deleted)
+
+    async def still_has(self, events: list[Event], selection: Selection) -> bool:
+        """Whether none of these events of one partition was erased or deleted since it was read."""
+        source, first = EventSource("partition", events[0].partition), events[0].position
+        if len(events) == 1:  # a replayed event need not pass the filter
+            selection = Selection(prefix=events[0].stream)
+        missing = {(event.position, event.id, event.erased) for event in events}
+        while missing and 0 < first <= events[-1].position:
+            read = read_of(source, first, selection, len(missing), waits=False)._replace(local=False)
+            page = await self.ask(read, PartitionPage)
+            stored = await self._context.work(size_of(page), page.events)
+            missing -= {(event.position, event.id, event.erased) for event in stored}
+            first = page.next_from
+        return not missing
 
     def subscribe(self, *, stream: str, after: str) -> Subscription:
         return Subscription(self.feed, Selection(stream=stream), after=after)

@@ -399,6 +399,12 @@ def has_start(consumer: Consumer[Any]) -> bool:
     return consumer._has_start or consumer._options.start != "end"
 
 
+def release(consumer: Consumer[Any], partition: int) -> None:
+    """Give up a partition and what was prefetched of it. The member claims it again if it is assigned."""
+    if (worker := consumer._held.get(0 if consumer._options.ordered else partition)) is not None:
+        worker.give_up()
+
+
 def is_releasing(consumer: Consumer[Any], partition: int) -> bool:
     """Whether the member starts no further events of this partition."""
     worker = consumer._held.get(0 if consumer._options.ordered else partition)

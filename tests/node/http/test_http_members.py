@@ -241,6 +241,23 @@ async def test_a_position_is_dated_after_the_clock_of_its_worker(client, http, a
     assert ((await fill(client, "s-1", 2)).timestamp_us > seen_us) == is_followed
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("is_fetched", [False, True])
+async def test_a_fetch_returns_no_data_that_was_erased_before(client, http, ordered, is_fetched):
+    await fill(client, "s-1", "first")
+    await client.append("s-1", NewEvent.json("T", "personal"), labels=["person:7"])
+    await fill(client, "s-1", "last")
+    member = await join(http, batch=1, ordered=ordered)
+    fetched = await member.next()
+    if is_fetched:
+        await member.send("ack", fetched)
+        assert data_of(await member.next()) == ["personal"]
+    await client.erase_by_label(["person:7"])
+    if not is_fetched:
+        await member.send("ack", fetched)
+    assert await member.take(2) == [None, "last"]
+
+
 async def test_a_failed_event_gets_its_attempts_and_is_parked_with_its_stream(client, http):
     await fill(client, "s-1", "before", "a secret value", "after")
     member = await join(http, attempts=3, poison="park")
