@@ -19,8 +19,9 @@ from urllib.parse import quote
 
 import aiohttp
 from aiohttp import web
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
+from allsource.client.consuming.attempts import redact
 from allsource.client.consuming.options import Backoff, Options
 from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX
 from allsource.client.consuming.prefetch import size_of
@@ -313,7 +314,7 @@ class WorkerRoutes:
 
         async def serve(member: HostedMember) -> web.Response:
             member.observe(clock_in(request))
-            act(member.batches, body)
+            act(member.batches, await _without_quotations(member.batches, body))
             return respond(request, _lease(member))
 
         return await self._at(request, target, serve)
@@ -418,6 +419,15 @@ async def _fetch(request: web.Request, wait_s: float, seen_us: int, member: Host
     member.observe(max([0, *(event.timestamp_us for event in events)]))
     form = preferred_type(request, VALUE_TYPES)
     return answer(await context.work(size // 2, partial(events_body, form, fields, events)), form)
+
+
+async def _without_quotations(batches: Batches, body: _B) -> _B:
+    """An error can quote any event of its batch. The member removes only those of the event that failed."""
+    if isinstance(body, shapes.FailedBatch) and body.error:
+        with suppress(BatchLost):  # the request may be a repetition
+            if len(events := batches.current(body.batch).events) > 1:
+                body = structs.replace(body, error=await redact(body.error, *events))
+    return body
 
 
 def _fail(batches: Batches, body: shapes.FailedBatch, outcome: Outcome) -> None:

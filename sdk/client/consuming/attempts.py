@@ -287,7 +287,7 @@ class Attempts:
             await table.move_past(event)
 
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
-        stored = repr(error) if isinstance(error, HandlerFailed) else await _redact(repr(error), event)
+        stored = repr(error) if isinstance(error, HandlerFailed) else await redact(repr(error), event)
         parks = self._options.poison == "park"
         if isinstance(error, LastAttempt):
             attempts, parks = error.attempts, parks or error.parks
@@ -319,21 +319,26 @@ def _is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-async def _redact(text: str, event: Event) -> str:
-    if len(event.data) + len(event.metadata) <= INLINE_BYTES_MAX:
-        return without_data(text, event)
-    return await asyncio.to_thread(without_data, text, event)
+async def redact(text: str, *events: Event) -> str:
+    """`without_data`, in a thread if the events are large."""
+    size = sum(len(event.data) + len(event.metadata) + sum(map(len, event.labels)) for event in events)
+    if size <= INLINE_BYTES_MAX:
+        return without_data(text, *events)
+    return await asyncio.to_thread(without_data, text, *events)
 
 
-def without_data(text: str, event: Event) -> str:
-    """The start of `text`, with a placeholder for each quotation of the event's data or metadata.
+def without_data(text: str, *events: Event) -> str:
+    """The start of `text`, with a placeholder for each quotation of the events' data, metadata or labels.
 
     Errors often quote their event, and a group's streams cannot be erased. Quotations are found by
     comparing text, so short values and values that the handler has transformed stay.
     """
     text = text[: ERROR_CHARACTERS_MAX + QUOTED_MIN]
     pieces = set(_pieces_of(text))
-    values = {value for raw in (event.data, event.metadata) for value in _values_in(raw)}
+    values = {
+        value for event in events for raw in (event.data, event.metadata) for value in _values_in(raw)
+    }
+    values.update(label for event in events for label in event.labels)
     known = "\0".join({form for value in values for form in _forms_of(value) if len(form) >= QUOTED_MIN})
     quoted_pieces = {piece for piece in _pieces_of(known) if piece in pieces}
     is_quoted = [False] * len(text)

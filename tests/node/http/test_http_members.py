@@ -258,6 +258,17 @@ async def test_a_fetch_returns_no_data_that_was_erased_before(client, http, orde
     assert await member.take(2) == [None, "last"]
 
 
+async def test_a_stored_error_quotes_no_value_or_label_of_its_batch(client, http):
+    await client.append("s-1", NewEvent.json("T", "a secret value"), labels=["email:ada@example.com"])
+    await fill(client, "s-1", "other")
+    member = await join(http)
+    fetched = await member.next()
+    for _ in range(2):
+        await member.send("park", fetched, index=1, error="(a secret value) for (ada@example.com)")
+    [parked] = await until_parked(client, 1)
+    assert parked.error == "([event data]) for ([event data])"
+
+
 async def test_a_failed_event_gets_its_attempts_and_is_parked_with_its_stream(client, http):
     await fill(client, "s-1", "before", "a secret value", "after")
     member = await join(http, attempts=3, poison="park")
