@@ -75,7 +75,7 @@ interface Success<T> {
 }
 
 const CLOCK_HEADER = "x-allsource-clock";
-/** The requests after which a node stores a group's position, which must be dated after the handler's output. */
+/** After these requests a node stores a group's position, which must be dated after the output. */
 const SETTLES_BATCH = /\/members\/[^/]+\/(ack|retry|park)\?/;
 const NODE_TIMEOUT_MAX_MS = 60_000;
 /** The node gets this share of an attempt's time, so that its reason arrives before the client gives up. */

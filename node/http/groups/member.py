@@ -127,11 +127,12 @@ class HostedMember:
     async def _is_current(self, batch: Batch, is_connected: Callable[[], bool]) -> bool:
         """Whether the batch may be delivered. Its events were prefetched, perhaps before an erasure or a
         deletion. The member then releases the partition, so that its next claim reads what is stored."""
-        by_partition: dict[int, list[Event]] = {}
-        for event in sorted(batch.events, key=lambda event: event.position):
-            if not event.stream.startswith(DELETIONS):
-                by_partition.setdefault(event.partition, []).append(event)
-        checks = {each: asyncio.create_task(self._still_has(some)) for each, some in by_partition.items()}
+        runs: dict[tuple[int, int], list[Event]] = {}
+        for number, call in enumerate(batch.calls):  # a replay can be far before the other calls
+            for event in call.events:
+                if not event.stream.startswith(DELETIONS):
+                    runs.setdefault((number, event.partition), []).append(event)
+        checks = {key: asyncio.create_task(self._still_has(events)) for key, events in runs.items()}
         try:
             while checks and (await asyncio.wait(checks.values(), timeout=POLL_S))[1]:
                 if not is_connected():
@@ -140,7 +141,7 @@ class HostedMember:
         finally:
             for check in checks.values():
                 check.cancel()
-        outdated = [partition for partition, check in checks.items() if not check.result()]
+        outdated = [partition for (_, partition), check in checks.items() if not check.result()]
         if self.is_ending or not self.batches.is_current(batch):
             return False
         for partition in outdated:

@@ -263,15 +263,16 @@ class MemberStore(ServiceStore):
     async def still_has(self, events: list[Event], selection: Selection) -> bool:
         """Whether none of these events of one partition was erased or deleted since it was read."""
         source, first = EventSource("partition", events[0].partition), events[0].position
-        if len(events) == 1:  # a replayed event need not pass the filter
+        if not selection.matches(events[0]):  # a replayed event, parked under an earlier filter
             selection = Selection(prefix=events[0].stream)
         missing = {(event.position, event.id, event.erased) for event in events}
+        limit = len(events)
         while missing and 0 < first <= events[-1].position:
-            read = read_of(source, first, selection, len(missing), waits=False)._replace(local=False)
+            read = read_of(source, first, selection, limit, waits=False)._replace(local=False)
             page = await self.ask(read, PartitionPage)
             stored = await self._context.work(size_of(page), page.events)
             missing -= {(event.position, event.id, event.erased) for event in stored}
-            first = page.next_from
+            first, limit = page.next_from, max(limit, min(2 * limit, PAGE_EVENTS))
         return not missing
 
     def subscribe(self, *, stream: str, after: str) -> Subscription:
