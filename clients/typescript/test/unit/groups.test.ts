@@ -184,3 +184,14 @@ test("permanent errors end the worker, and so does an outage before it has joine
   );
   await failure(client.consume("g", {} as never), InvalidRequestError);
 });
+
+test("an acknowledgement carries the client's clock", async () => {
+  let clock: string | undefined;
+  const ack: Reply = (request) => {
+    clock = request.headers["x-allsource-clock"];
+    return done(request);
+  };
+  const { client, options } = cluster({ fetch: [batch(1, 1)], ack: [ack] });
+  await client.consume("g", () => client.observe(5e15), options);
+  assert.equal(clock, String(5e15));
+});
