@@ -8,8 +8,10 @@ import os
 import re
 import signal
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +21,14 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess, kill_all, until
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.targets import connect
-from allsource.client import NewEvent
+from allsource.client import Client, NewEvent, Timer
 from allsource.config.load import load_settings
 from allsource.config.machines import AUTO_PROCESSES_MAX, usable_cores, with_nodes
 from allsource.node.replica.exit import EXIT_STORAGE
 from integration.harness import (
+    CLIENT_SECRET,
     CROWDED_SUSPICION,
+    DEADLINE_S,
     PATIENCE_S,
     Clusters,
     enable_tls,
@@ -179,6 +183,55 @@ async def test_processes_rise_and_fall_under_writers(clusters: Clusters) -> None
         assert await faults(cluster, writers.history) == []
         victim.hang_up()  # there is nothing to reload
         assert await victim.ended(PATIENCE_S) == 0
+
+
+async def test_events_and_timers_arrive_once_when_a_machine_is_killed_while_processes_rise(
+    clusters: Clusters,
+) -> None:
+    config = clusters.config(3, processes=2, partitions=6, suspicion_timeout=CROWDED_SUSPICION)
+    everyone = load_settings(config)
+    set_processes(config, None)
+    orders, handled = [f"order-{number}" for number in range(120)], set()
+
+    async def place(client: Client, streams: list[str]) -> None:
+        for number, stream in enumerate(streams):
+            timer = Timer("payment", timedelta(seconds=number / 6), NewEvent.json("TimedOut"))
+            await client.append(stream, NewEvent.json("Placed"), timers=[timer])
+
+    async def handle(event, context) -> None:
+        handled.add((event.stream, event.type))
+
+    async with supervised(config) as (cluster, machines):
+        await cluster.settled()
+        client = Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=DEADLINE_S)
+        async with client, written_to(cluster) as writers:
+            member = client.consumer("billing", prefix="order-")(handle)
+            working = asyncio.create_task(member.run())
+            await place(client, orders[:60])
+            set_processes(config, 2)
+            for machine in machines.values():
+                assert await machine.stop() == 0
+                machine.start()
+                await cluster.ready(machine.node_id)
+            await place(client, orders[60:])
+            await command("cluster", "apply", config, "--yes", "--no-wait")
+
+            victim = machines["n2"]
+            kill_all([victim])
+            await until(lambda: not any(map(exists, victim.children())), PATIENCE_S, "its nodes to end")
+            assert await writers.all_accept(writers.now(), PATIENCE_S) == [], "the others have a quorum"
+            await until(lambda: len(handled) == 2 * len(orders), PATIENCE_S, "the group to get each timer")
+
+            victim.start()
+            await command("cluster", "apply", config, "--yes")
+            cluster.settings = everyone
+            cluster.nodes = {node.id: machines[node.machine_id] for node in everyone.nodes}
+            await cluster.settled()
+            member.stop()
+            await working
+            stored = Counter([(event.stream, event.type) async for event in client.scan(prefix="order-")])
+            assert stored == dict.fromkeys(handled, 1)
+        assert await faults(cluster, writers.history) == []
 
 
 async def test_auto_follows_the_cores_and_drops_no_node(clusters: Clusters) -> None:
