@@ -8,7 +8,9 @@ iteration, and can still share a write, which a lock would prevent.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager
 from typing import TypeVar
 
 _T = TypeVar("_T")
@@ -62,3 +64,32 @@ class AppendOrder:
     def _clear(self) -> None:
         if not self._waiting and self._gate is not None and self._gate.is_set():
             self._gate = None
+
+
+class PartitionTurns:
+    """Queues the appends of a partition behind one whose condition takes several steps to decide. A gate
+    cannot do that, because later appends may have passed it by the time that is known."""
+
+    def __init__(self) -> None:
+        self.busy: dict[int, asyncio.Lock] = {}
+        """The partitions in which an append has the turn, or waits for it."""
+        self._callers: Counter[int] = Counter()
+
+    @asynccontextmanager
+    async def take(self, partition: int) -> AsyncIterator[None]:
+        """Enter after the earlier callers have left. The first caller enters without yielding."""
+        lock = self.busy.setdefault(partition, asyncio.Lock())
+        self._callers[partition] += 1
+        try:
+            async with lock:
+                yield
+        finally:
+            self._callers[partition] -= 1
+            if not self._callers[partition]:
+                del self.busy[partition]
+
+    async def wait(self) -> None:
+        """Return after the appends that are queued now are decided."""
+        for partition in list(self.busy):
+            async with self.take(partition):
+                pass

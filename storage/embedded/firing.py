@@ -11,6 +11,7 @@ import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from contextvars import Context
+from time import monotonic
 
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import keep_running
@@ -33,12 +34,12 @@ class TimerFiring:
         self,
         due: Callable[[int], AsyncGenerator[QueuePage, None]],
         append: Callable[[AppendRequest], Awaitable[object]],
-        clock_us: Callable[[], int],
+        now_us: Callable[[], Awaitable[int]],
     ) -> None:
-        """`due` yields the streams that are due at a time."""
+        """`due` yields the streams that are due at a time. `now_us` returns the current time."""
         self._due = due
         self._append = append
-        self._clock_us = clock_us
+        self._now_us = now_us
         self._is_open = False
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
@@ -67,19 +68,22 @@ class TimerFiring:
         while True:
             self._changed.clear()
             try:
-                next_us = await self._round()
+                now_us, began_s = await self._now_us(), monotonic()
+                next_us = await self._round(now_us)
             except AllsourceError as error:
                 _log.warning("timers are postponed for %g s: %s", AFTER_FAILURE_S, error)
                 await asyncio.sleep(AFTER_FAILURE_S)
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(POLL_S, max(0, next_us - self._clock_us()) / 1e6)):
+                async with asyncio.timeout(
+                    min(POLL_S, max(0, (next_us - now_us) / 1e6 - (monotonic() - began_s)))
+                ):
                     await self._changed.wait()
 
-    async def _round(self) -> int:
+    async def _round(self, now_us: int) -> int:
         """Fire what is due. Returns when to look again. A failure is raised last, so that it does not hold
         up other streams."""
-        now_us, next_us, failure = self._clock_us(), NEVER, None
+        next_us, failure = NEVER, None
         async with aclosing(self._due(now_us)) as pages:
             async for page in pages:
                 firings = [self._append(stream.firing(now_us, _LIMITS)) for stream in page.due]

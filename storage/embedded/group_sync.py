@@ -18,7 +18,7 @@ from time import monotonic_ns
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.files.sync_thread import SyncThread
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import OutcomeUnknown
+from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown
 
 LONE_SYNCS_MIN = 16
 """How many quick syncs in a row must have served one append each before a sync runs on the loop."""
@@ -45,6 +45,14 @@ class GroupSync:
         if not self.is_instant:
             self._thread.start()
 
+    def check_loop(self) -> None:
+        """Raise `InvalidRequest` if the running loop would never hear that a sync has completed."""
+        if not self.is_instant and self._loop is not asyncio.get_running_loop():
+            raise InvalidRequest(
+                "this repository was opened in another event loop; open one in each loop, or use"
+                " BlockingRepository"
+            )
+
     def may_block(self) -> bool:
         """Whether the calling task can sync on the loop without holding anything up."""
         if self._lone_syncs < LONE_SYNCS_MIN:
@@ -70,6 +78,7 @@ class GroupSync:
     async def durable(self) -> None:
         """Return when all requested syncs have completed. Raises like `check`."""
         if self._waiting:
+            self.check_loop()
             await self._waiting[self._number].wait()
         self.check()
 

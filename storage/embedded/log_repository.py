@@ -24,7 +24,7 @@ from typing import Self
 from allsource.config.schema import Limits
 from allsource.storage.concurrency.event_loop import has_other_work
 from allsource.storage.concurrency.threads import in_thread
-from allsource.storage.embedded.append_order import AppendOrder
+from allsource.storage.embedded.append_order import AppendOrder, PartitionTurns
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_writer import LogWriter
 from allsource.storage.embedded.scavenging import (
@@ -78,7 +78,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.finding import FindEvents, Found, FoundPage, Search
 from allsource.storage.model.forced import found_history
-from allsource.storage.model.history import Lineage, history_id
+from allsource.storage.model.history import CONTINUED, Lineage, history_id
 from allsource.storage.model.log import (
     MarkAt,
     PartitionState,
@@ -104,7 +104,7 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.queries import StreamsRead
 from allsource.storage.model.subscriptions import EventSource
-from allsource.storage.model.timed_append import with_timers
+from allsource.storage.model.timed_append import Decision, with_timers
 from allsource.storage.model.timers import Firing, PendingTimer
 from allsource.storage.model.times import time_of_append
 from allsource.storage.reading.entries import RecentEntries
@@ -145,7 +145,9 @@ class LogRepository(EventStreamRepository):
         """The id of the process that opened the storage."""
         self._sync: GroupSync
         self._writer: LogWriter
-        self._order = AppendOrder()
+        self._order, self._turns = AppendOrder(), PartitionTurns()
+        self._holds_timers = False
+        """Whether this is an unchanged checkpoint, whose timers must not fire."""
         self._ends: dict[int, PartitionState] = {}
         """The current end of each partition's log."""
         self._durable: dict[int, int] = {}
@@ -174,7 +176,7 @@ class LogRepository(EventStreamRepository):
             raise
         self._opened, self._process = storage, os.getpid()
         self._ends, self._durable, self._durable_positions = {}, {}, {}
-        self._order = AppendOrder()
+        self._order, self._turns = AppendOrder(), PartitionTurns()
         self._reader = _reader_of(storage)
         self._writer = LogWriter(
             lambda: self._still(storage),
@@ -189,15 +191,17 @@ class LogRepository(EventStreamRepository):
         self._scavenger.open(is_needed=storage.has_deletions or policies is not None)
         self._queues = {each: TimerQueue(storage, each) for each in range(storage.partition_count)}
         self._next_due_us = dict.fromkeys(self._queues, 0) if storage.has_format_4 else {}
-        self._firing.open(is_needed=storage.has_format_4)
+        self._holds_timers = storage.has_format_4 and self._is_unchanged_checkpoint()
+        self._firing.open(is_needed=storage.has_format_4 and not self._holds_timers)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            if not self._order.is_clear and self._process == os.getpid():
+            if self._process == os.getpid():
                 await self._order.wait()
+                await self._turns.wait()
         finally:
             await self._close()
 
@@ -273,26 +277,20 @@ class LogRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        storage, writer = self._storage, self._writer
-        self._stored_end(partition)
-        log = writer.view(partition)
-        while True:
-            decision, timestamp_us = decide(request, checked, log), 0
-            while isinstance(decision, Unfinished):
-                await asyncio.sleep(0)
-                self._still(storage)
-                decision = decide(request, checked, log, checked_to=decision.checked_to)
-            if isinstance(decision, NewAppend):
-                given_us, newest_us = request.timestamp_us, writer.newest_us(partition)
-                timestamp_us = time_of_append(
-                    partition, given_us, newest_us, self._clock_us(), request.after_us
-                )
-            if may_change_timers(request):
-                decision = with_timers(request, decision, log, timestamp_us)
-                assert not isinstance(decision, Unfinished)
-            if isinstance(decision, NewAppend) or not writer.is_ahead(partition):
-                break
-            writer.flush()  # the outcome may rest on an append whose write fails, so decide again
+        storage = self._storage
+        self._sync.check_loop()
+        decision: Decision
+        if partition in self._turns.busy:
+            decision, timestamp_us = Unfinished(0), 0
+        else:
+            decision, timestamp_us = self._decide(partition, request, checked, 0)
+        if isinstance(decision, Unfinished):
+            async with self._turns.take(partition):
+                while isinstance(decision, Unfinished):
+                    if decision.checked_to:
+                        await asyncio.sleep(0)
+                    self._still(storage)
+                    decision, timestamp_us = self._decide(partition, request, checked, decision.checked_to)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decision:
             case DuplicateIds((index, ordinal)):
@@ -312,6 +310,29 @@ class LogRepository(EventStreamRepository):
                 keeps_time = request.timestamp_us is not None or bool(request.timers)
                 return await self._write(partition, decided, timestamp_us, keeps_time)
 
+    def _decide(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents], checked_to: int
+    ) -> tuple[Decision, int]:
+        """One step of deciding an append, and the timestamp that it gets if it is new."""
+        writer = self._writer
+        self._stored_end(partition)
+        log = writer.view(partition)
+        while True:
+            decision, timestamp_us = decide(request, checked, log, checked_to=checked_to), 0
+            if isinstance(decision, Unfinished):
+                return decision, 0
+            if isinstance(decision, NewAppend):
+                given_us, newest_us = request.timestamp_us, writer.newest_us(partition)
+                timestamp_us = time_of_append(
+                    partition, given_us, newest_us, self._clock_us(), request.after_us
+                )
+            if may_change_timers(request):
+                decision = with_timers(request, decision, log, timestamp_us)
+                assert not isinstance(decision, Unfinished)
+            if isinstance(decision, NewAppend) or not writer.is_ahead(partition):
+                return decision, timestamp_us
+            writer.flush()  # the outcome may rest on an append whose write fails, so decide again
+
     async def _wait_for_cause(self, partition: int, index: int) -> None:
         """Wait until the entry that decided an outcome is durable, and its own caller has been told."""
         if self._sync.is_instant and index > self._durable[partition]:
@@ -323,6 +344,9 @@ class LogRepository(EventStreamRepository):
     ) -> AppendResult:
         durable, positions = self._durable, self._durable_positions  # reopening replaces them
         stored, next_position = await self._writer.append(partition, append, timestamp_us, keeps_time)
+        if self._holds_timers:
+            self._holds_timers = False
+            self._firing.wake()
         if stored.index > durable[partition]:
             durable[partition], positions[partition] = stored.index, next_position
         return result_of(stored, duplicate=False)
@@ -352,6 +376,16 @@ class LogRepository(EventStreamRepository):
         return end
 
     # -- timers
+
+    def _is_unchanged_checkpoint(self) -> bool:
+        """Whether every log still ends with the entry that made a checkpoint into this store."""
+        for partition in range(self.partition_count):
+            with suppress(Corrupt):  # the calls that it affects report it
+                end = self._stored_end(partition)
+                forks = forks_in(end.configurations)
+                if not forks or forks[-1].cause != CONTINUED or end.last_index > forks[-1].after + 1:
+                    return False
+        return True
 
     def _timers_changed(self, partition: int) -> None:
         self._next_due_us[partition] = 0

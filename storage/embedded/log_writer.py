@@ -83,7 +83,6 @@ class LogWriter:
     ) -> None:
         """`storage` raises if nothing may be written any more. `end_of` returns the end of a partition's
         log, which each write advances. `on_timers` receives a partition whose timers a write changed."""
-        self._loop = asyncio.get_running_loop()
         self._storage = storage
         self._sync = sync
         self._end_of = end_of
@@ -121,7 +120,7 @@ class LogWriter:
             write = self._open = _Write()
             blocks = not self._yielding if self._sync.is_instant else self._sync.may_block()
             if not blocks:
-                self._loop.call_soon(self.flush)
+                asyncio.get_running_loop().call_soon(self.flush)
         size = size_in_record(new)
         batch = self._batch_for(write, partition, size, timestamp_us)
         self._views[partition].decided(new, new_tuple(Place, (batch.index, len(batch.appends))))

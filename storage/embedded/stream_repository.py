@@ -8,8 +8,9 @@ could undo.
 A stream exists from its first event on, even if truncation leaves it empty. Every method of every backend
 raises `NotFound` for a missing or deleted stream, and `StreamDeleted` for one that was deleted forever.
 
-A call that `Client` has too takes the same arguments with the same meaning. Only a read of a page differs:
-it returns a list that is shorter than `limit` only at the end, and its default limit is 1000.
+A call that `Client` has too takes the same arguments with the same meaning. A read of a page differs: it
+returns a list that is shorter than `limit` only at the end, and its default limit is 1000. A repository
+also accepts `expected_version=None` in `append`, and `prefetch_bytes` in a `scan` without `ordered`.
 
 A repository belongs to one event loop. Other threads must call it through
 `asyncio.run_coroutine_threadsafe`. `storage.repository` opens one by URL. `log_repository` implements it
@@ -167,7 +168,7 @@ class EventStreamRepository(ABC):
             self._scavenge, self._policies, lambda: self._clock_us(), deduplication_window_s
         )
         """A backend that scavenges opens and closes it together with the store."""
-        self._firing = TimerFiring(self._due_timers, self._fire, lambda: self._clock_us())
+        self._firing = TimerFiring(self._due_timers, self._fire, self._timer_time_us)
         """Likewise for a backend that fires timers."""
 
     @abstractmethod
@@ -518,6 +519,10 @@ class EventStreamRepository(ABC):
 
     def _all_timers(self) -> AsyncIterator[PendingTimer]:
         raise NotImplementedError
+
+    async def _timer_time_us(self) -> int:
+        """The time up to which timers are due."""
+        return self._clock_us()
 
     def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
         """Yield the streams whose timers are due."""

@@ -361,12 +361,12 @@ def checked_partition(partition: int, partitions: int) -> int:
 
 
 def partition_numbers(partitions: Iterable[int] | None) -> list[int] | None:
-    """The partitions to be scanned; None for all."""
+    """The partitions to be scanned, each once; None for all."""
     if partitions is None:
         return None
     if isinstance(partitions, str | bytes) or not isinstance(partitions, Iterable):
         raise InvalidRequest(f"partitions must be partition numbers, not {describe_value(partitions)}")
-    return [whole_number("partitions", partition, 0) for partition in partitions]
+    return list(dict.fromkeys(whole_number("partitions", partition, 0) for partition in partitions))
 
 
 def is_ordered(ordered: bool, read: ReadPartition) -> bool:

@@ -232,8 +232,15 @@ class PostgresEventStreamRepository(EventStreamRepository):
             ((self._has_label_tables,),) = await self._pool.fetch(f"SELECT {HAS_LABEL_TABLES}")
         return self._has_label_tables
 
+    async def _timer_time_us(self) -> int:
+        """Any process fires the timers of all, so its clock counts only as far as the server's agrees."""
+        if not await self._has_timers_table():
+            return 0
+        ((moment,),) = await self._pool.fetch("SELECT clock_timestamp()")
+        return min(self._clock_us(), as_microseconds(moment))
+
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
-        if await self._has_timers_table():
+        if self._has_label_tables:
             async for page in timers.due(self._pool.fetch, now_us):
                 yield page
 

@@ -93,6 +93,10 @@ class OrderingContract:
             async with api.subscribe(prefix=prefix, after=after, ordered=True) as events:
                 assert numbers_in(await take(events, len(wanted))) == list(wanted)
 
+    async def test_a_scan_reads_a_repeated_partition_once(self, api: Any, prefix: str) -> None:
+        partition = (await api.append(f"{prefix}a", NewEvent.json("T"))).partition
+        assert len([event async for event in api.scan([partition, partition], prefix=prefix)]) == 1
+
     async def test_an_ordered_subscription_reports_deletions_in_order(self, api: Any, prefix: str) -> None:
         async with api.subscribe(prefix=prefix, start="end") as events:
             options = {"prefix": prefix, "after": events.cursor, "ordered": True}

@@ -467,7 +467,7 @@ def test_the_unmutated_decision_passes() -> None:
 def test_broken_decisions_fail_the_contract(
     mutant: Callable[[AppendRequest, Checked, DecisionLog], Decision], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_repository, "decide", mutant)
+    monkeypatch.setattr(log_repository, "decide", lambda *arguments, checked_to: mutant(*arguments))
     assert breaks_the_decision(), mutant.__doc__
 
 

@@ -91,3 +91,35 @@ async def test_superseded_timer_records_are_removed_in_the_background(monkeypatc
             while len(records_in(events._storage.entries(partition_of("a"), 1, 99, 1 << 20))) > 1:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         assert await names(events, "a") == ["a", "b", "c"]
+
+
+async def test_a_checkpoint_fires_no_timer_before_its_first_write(tmp_path):
+    clock = Clock()
+    original, copy = (open_repository(f"rocksdb://{tmp_path}/{name}") for name in ("original", "copy"))
+    original._clock_us = copy._clock_us = clock
+    async with original:
+        hours = [timer(str(count), timedelta(hours=count)) for count in (1, 2)]
+        await original.append("a", event(), timers=hours)
+        await original.checkpoint(tmp_path / "copy")
+    clock.now += timedelta(hours=1)
+    async with copy:
+        assert copy._firing._task is None
+    async with copy:
+        assert await names(copy, "a") == ["1", "2"]
+        assert copy._firing._task is None
+        await copy.append("b", event())
+        assert len(await after_firing(copy, "a", "2")) == 2
+    clock.now += timedelta(hours=1)
+    async with copy:
+        assert len(await after_firing(copy, "a")) == 3
+
+
+async def test_a_process_whose_clock_is_ahead_fires_nothing_early_in_postgres(postgres_url):
+    async with open_repository(postgres_url) as events:
+        await events.append("a", [], timers=[timer("now", NOW), timer("hour", timedelta(hours=1))])
+        await events.append("b", [], timers=[timer("hour", timedelta(hours=1))])
+        true_us = events._clock_us
+        events._clock_us = lambda: true_us() + 86_400 * 10**6
+        await events._firing._round(await events._firing._now_us())
+        assert len(await after_firing(events, "a", "hour")) == 1
+        assert await names(events, "b") == ["hour"]

@@ -322,3 +322,44 @@ async def test_an_invalid_large_append_is_rejected_and_holds_nothing_up(disk, ma
     async with LogRepository(lambda: disk) as events:
         refused, stored = await outcomes(events.append("a", make() * 2), events.append("a", event(), 0))
         assert (type(refused), stored.first_position) == (InvalidRequest, 1)
+
+
+@pytest.mark.parametrize("first_size", [1, 2000])
+async def test_no_append_overtakes_the_search_for_a_condition(monkeypatch, first_size):
+    monkeypatch.setattr("allsource.storage.reading.conditions.WORK_MAX", 1)
+    async with open_repository("memory://") as events:
+        for _ in range(20):
+            await events.append("old{t}", NewEvent.json("Old"))
+        never = Condition([Match(types=["Never"])])
+        appends = asyncio.gather(
+            events.append("other", [NewEvent.json("T") for _ in range(first_size)]),
+            *[
+                events.append("a{t}", NewEvent.json("T"), n, fail_if=None if n % 2 else never)
+                for n in range(4)
+            ],
+        )
+        await asyncio.sleep(0)
+    assert [result.streams[0].last_version for result in (await appends)[1:]] == [1, 2, 3, 4]
+
+
+def test_a_write_from_another_loop_fails_at_once_and_stores_nothing(disk):
+    events = LogRepository(lambda: disk)
+    with asyncio.Runner() as own:
+        own.run(events.__aenter__())
+        try:
+            with pytest.raises(InvalidRequest, match="another event loop"):
+                asyncio.run(asyncio.wait_for(events.append("a", NewEvent.json("T")), DEADLINE_S))
+            own.run(events.append("a", NewEvent.json("T"), "no_stream"))
+            assert len(asyncio.run(events.read_stream("a"))) == 1
+        finally:
+            own.run(events.__aexit__(None, None, None))
+
+
+def test_loops_can_take_turns_with_a_store_that_needs_no_sync():
+    async def append_three():
+        await asyncio.gather(*[events.append("a", NewEvent.json("T")) for _ in range(3)])
+
+    events = asyncio.run(open_repository("memory://").__aenter__())
+    asyncio.run(append_three())
+    assert len(asyncio.run(events.read_stream("a"))) == 3
+    asyncio.run(events.__aexit__(None, None, None))
