@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Iterator
 
@@ -25,13 +26,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(autouse=True)
 def _process_state(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Keep commands away from the developer's own cluster, and restore the logging configuration and the
-    signal handlers. An in-process node leaves its handlers installed (uvloop does not restore them on
-    close), so a later test that interrupts a command would hang."""
+    """Keep commands away from the developer's own cluster, and restore the logging configuration, the umask
+    and the signal handlers. An in-process node leaves its handlers installed (uvloop does not restore them
+    on close), so a later test that interrupts a command would hang."""
     monkeypatch.delenv("ALLSOURCE_CONFIG", raising=False)
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     handlers = [(number, signal.getsignal(number)) for number in numbers]
+    umask = os.umask(0o077)
+    os.umask(umask)
     yield
+    os.umask(umask)
     for number, handler in handlers:
         signal.signal(number, handler)
     structlog.reset_defaults()

@@ -32,7 +32,6 @@ def chosen(tmp_path, monkeypatch):
     """`chosen(host_name, *arguments)` returns the id that `allsource node` would run."""
     config = written(tmp_path, {"host": "db.east.example"}, {"host": "db.west.example"}, {"host": "c"})
     monkeypatch.setattr(daemon, "run_node", lambda settings, node_id, **_: node_id)
-    monkeypatch.setattr(os, "umask", lambda mask: 0)
 
     def run(host_name, *arguments, variable=None):
         monkeypatch.setattr(socket, "gethostname", lambda: host_name)

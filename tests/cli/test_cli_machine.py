@@ -30,7 +30,6 @@ def started(monkeypatch):
 
     monkeypatch.setattr(daemon, "run_node", run_node)
     monkeypatch.setattr(machine, "supervise", supervise)
-    monkeypatch.setattr(os, "umask", lambda mask: 0)
     return arguments
 
 

@@ -18,7 +18,7 @@ from allsource.config import compat
 from allsource.repository import open_repository
 from allsource.storage.model import blobs
 from allsource.storage.model.errors import TooLarge
-from allsource.storage.model.history import stamped
+from allsource.storage.model.history import stamped, unstamped
 from allsource.testing.node import MemoryNode
 from tests.releases.builds import FORMAT_1, FORMAT_2, ROOT, build_of
 from tests.releases.surface import PUBLIC_MODULES
@@ -310,7 +310,8 @@ def test_the_library_of_103af6a_is_told_that_a_token_has_another_history(node):
     )
     with node.blocking_client() as client:
         done = client.append("s", three())
-    token = done._replace(index=stamped(done.index, 7)).token
+    index, history = unstamped(done.index)
+    token = done._replace(index=stamped(index, history ^ 1)).token
     told = build_of(FORMAT_2).run("-c", program, node.address, node.secret, token)
     assert told.strip() == "history_changed"
 

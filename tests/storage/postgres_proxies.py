@@ -30,6 +30,8 @@ def pgbouncer(server: PostgresServer, mode: str, more: str = "") -> Iterator[str
         f"[databases]\n* = host={directory}\n[pgbouncer]\nunix_socket_dir = {directory}\n"
         f"listen_port = 6432\nauth_type = trust\nauth_file = users.txt\npool_mode = {mode}\n{more}\n"
     )
+    for name in ("users.txt", "pgbouncer.ini"):
+        (directory / name).chmod(0o644)  # PgBouncer may run as another user
     process = subprocess.Popen(
         [program, "-q", "pgbouncer.ini"], cwd=directory, preexec_fn=_die_with_parent, **server._identity
     )
