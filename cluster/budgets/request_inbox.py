@@ -25,6 +25,7 @@ from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import AppendRequest, OnBehalf, Request, Result
+from allsource.storage.model.append_fields import wire_bytes
 from allsource.storage.model.errors import (
     AllsourceError,
     InvalidRequest,
@@ -163,7 +164,7 @@ class RequestInbox:
                 continue
             taken += 1
             if isinstance(request, OnBehalf) and isinstance(request.request, AppendRequest):
-                size += request.request.data_bytes()
+                size += wire_bytes(request.request)
         if taken:
             self.take_requests(items[:taken], size)
 

@@ -48,6 +48,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.storage.model.answers import Removals, StreamInfo
 from allsource.storage.model.append import deletion_in
+from allsource.storage.model.append_fields import options_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.entry import FORMAT_WITH_DELETIONS, Mark
@@ -125,12 +126,9 @@ class DiallerAdapter:
             raise self._too_old("delete events")
         if deletion and (has_time or deletion != deletion.as_recorded()):
             raise self._too_old(f"import the deletions of stream {deletion.stream!r}")
-        if request.labels:
-            raise self._too_old("store labels")
-        if request.timers or request.cancelled_timers or request.firing is not None:
-            raise self._too_old("keep timers")
-        if request.condition is not None or request.checks:
-            raise self._too_old("check conditions, or streams that an append does not write")
+        for field in options_in(request):
+            if field.protocol_3:
+                raise self._too_old(field.protocol_3)
         request = request._replace(after_us=0)
         if request.timestamp_us is None:
             return request

@@ -27,6 +27,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.node.admission.redaction import Reply
 from allsource.node.admission.users import NO_LIMITS, LimitName, User, UserLimits
+from allsource.storage.model.append_fields import cost_of
 from allsource.storage.model.errors import AllsourceError, Overloaded
 from allsource.storage.model.printable import pluralize
 
@@ -171,5 +172,5 @@ def _of_request(request: Request) -> tuple[int, int]:
     """Events and bytes that a request appends."""
     if not isinstance(request, AppendRequest):
         return 0, 0
-    events = sum([chunk.count for part in request.parts for chunk in part.chunks]) + len(request.timers)
-    return events, request.data_bytes()
+    size, _, events = cost_of(request)
+    return events, size

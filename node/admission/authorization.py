@@ -36,6 +36,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.admission.grants import Rights, Role
 from allsource.node.admission.users import User
 from allsource.storage.model.append import deletion_in
+from allsource.storage.model.append_fields import Grant, options_in
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied, InvalidRequest
 from allsource.storage.model.finding import Scope
@@ -105,16 +106,7 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
                 return MissingGrant("consume", "group", group)
         elif (lack := _append_to(rights, stream)) is not None:
             return lack
-    if request.timers or request.cancelled_timers:
-        for stream in request.timer_streams():
-            if (lack := _append_to(rights, stream)) is not None:
-                return lack
-    for mark in request.marks:
-        if not rights.consume.covers(owner := owner_of_mark(mark.name)):
-            return MissingGrant("consume", "mark or group", owner)
-    if (request.checks or request.condition is not None) and (lack := _expectations(rights, request)):
-        return lack
-    return _own_time(rights, request)
+    return _options(rights, request)
 
 
 def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
@@ -125,21 +117,30 @@ def _append_to(rights: Rights, stream: str) -> MissingGrant | None:
     return None
 
 
-def _expectations(rights: Rights, request: AppendRequest) -> MissingGrant | None:
-    """The outcome of a check or a condition reveals what a read would."""
-    for check in request.checks:
-        if (lack := _read_stream(rights, ReadStream(check.stream, limit=1))) is not None:
-            return lack
-    if request.condition is not None:
-        for part in request.parts:
-            if (tag := tag_of(part.stream)) and not rights.read_tags.covers(tag):
-                return MissingGrant("read", "tag", tag)
+def _move_mark(rights: Rights, name: str) -> MissingGrant | None:
+    owner = owner_of_mark(name)
+    return None if rights.consume.covers(owner) else MissingGrant("consume", "mark or group", owner)
+
+
+_GRANTS: dict[Grant, Callable[[Rights, str], MissingGrant | None]] = {
+    Grant.APPEND_TO_STREAM: _append_to,
+    Grant.MOVE_MARK: _move_mark,
+    Grant.READ_STREAM: lambda rights, stream: _read_stream(rights, ReadStream(stream, limit=1)),
+    Grant.READ_TAG: lambda rights, tag: (
+        None if rights.read_tags.covers(tag) else MissingGrant("read", "tag", tag)
+    ),
+    Grant.ADMINISTER: lambda rights, _: None if "admin" in rights.roles else MissingGrant("admin"),
+}
+
+
+def _options(rights: Rights, request: AppendRequest) -> MissingGrant | None:
+    """Check everything in an append except its parts."""
+    for field in options_in(request):
+        if field.grant is not None:
+            for name in field.names(request):
+                if (lack := _GRANTS[field.grant](rights, name)) is not None:
+                    return lack
     return None
-
-
-def _own_time(rights: Rights, request: AppendRequest) -> MissingGrant | None:
-    """Only an admin may replace the leader's time."""
-    return None if request.timestamp_us is None or "admin" in rights.roles else MissingGrant("admin")
 
 
 def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGrant | None:
@@ -155,7 +156,7 @@ def _deletion(rights: Rights, request: AppendRequest, records: str) -> MissingGr
         return MissingGrant("delete", "the system stream", stream)
     if not rights.delete_streams.covers(stream):
         return MissingGrant("delete", "stream", stream)
-    if (lack := _own_time(rights, request)) is not None:
+    if (lack := _options(rights, request)) is not None:
         return lack
     if command.skip_to or command.deleted_at:  # it can create the stream, or take versions and tag numbers
         return _append(rights, AppendRequest((request.parts[0]._replace(stream=stream),)))

@@ -29,6 +29,7 @@ from allsource.cluster.protocol.requests import (
     Result,
 )
 from allsource.storage.model.append import settles as _settles
+from allsource.storage.model.append_fields import NAME_BYTES, NO_OPTIONS, held_bytes, options_of
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (
@@ -118,16 +119,10 @@ def respond(reply: Reply | RequestInbox, request_id: int, result: Result | Allso
 
 REQUEST_OVERHEAD_BYTES = 512
 """Approximate memory of a request without its events: context, callback and table entries."""
-MARK_BYTES = 256
-"""Approximate memory of one mark in a request."""
-
-
-TYPE_BYTES = 64
-"""Approximate memory of one event type in a read's filter, without its characters."""
 
 
 def _size_of(names: Sequence[str]) -> int:
-    return sum([len(name) + TYPE_BYTES for name in names])
+    return sum([len(name) + NAME_BYTES for name in names])
 
 
 class Stage(Enum):
@@ -224,18 +219,10 @@ class RequestContext:
         self.passed_over_us = 0
         if isinstance(request, AppendRequest):
             self.local = False
-            self.size += request.data_bytes()
-            if request.marks:
-                self.size += MARK_BYTES * len(request.marks)
-            if request.checks:
-                self.size += MARK_BYTES * len(request.checks)
-            if request.timers or request.cancelled_timers:
-                self.size += 2 * MARK_BYTES * (len(request.timers) + len(request.cancelled_timers))
-            if request.condition is not None:
-                for labels, types in request.condition.query:
-                    self.size += sum([len(name) + TYPE_BYTES for name in labels + types])
-            if request.labels:
-                self.size += TYPE_BYTES * sum([len(labels) for labels in request.labels])
+            if len(request.parts) == 1 and options_of(request) == NO_OPTIONS:
+                self.size += request.data_bytes()
+            else:
+                self.size += held_bytes(request)
         else:
             self.local = request.local
             if isinstance(request, PageRead):

@@ -56,6 +56,7 @@ from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.wait_queue import RetryQueue, WaitQueue, leaving
 from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.append import partition_of_append
+from allsource.storage.model.append_fields import NO_OPTIONS, options_in, options_of
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.groups import check_group, stream_of_group
@@ -219,11 +220,10 @@ class Service:
         """The append's partition. Raises the reason if it may not write to its system stream, or use
         log format 4, now."""
         partition = partition_of_append(request, self._partition_count)
-        if request.labels and (too_early := self.format_4_refusal("labels")) is not None:
-            raise too_early
-        has_timers = bool(request.timers or request.cancelled_timers)
-        if has_timers and (too_early := self.format_4_refusal("timers")) is not None:
-            raise too_early
+        if options_of(request) != NO_OPTIONS:
+            for field in options_in(request):
+                if field.format_4 and (too_early := self.format_4_refusal(field.format_4)) is not None:
+                    raise too_early
         if request.firing is not None and not is_trusted:
             raise InvalidRequest("only a node can fire timers")
         if stream := system_stream_of(request):

@@ -82,6 +82,7 @@ from allsource.storage.model.append import (
     partition_of_append,
     policy_request,
 )
+from allsource.storage.model.append_fields import NO_OPTIONS, held_bytes, options_of
 from allsource.storage.model.arguments import flag, whole_number
 from allsource.storage.model.clock import HybridClock, with_after
 from allsource.storage.model.errors import InvalidRequest, NotFound
@@ -89,7 +90,6 @@ from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.group_filter import GroupFilter
 from allsource.storage.model.labels import Condition, Match
-from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import POLICY_STREAM, partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.prefixes import Prefix, prefix_of
 from allsource.storage.model.queries import Consistency
@@ -470,12 +470,13 @@ class Client:
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
             return append_each_once(request, send, compress=self._compress)
         request = with_after(request, self._clock.seen_us)
-        size = _REQUEST_BYTES + (label_bytes(request.labels) if request.labels else 0)
-        for timer in request.timers:
-            size += len(timer.chunks[0].data) + _REQUEST_BYTES
-        for part in request.parts:
-            for chunk in part.chunks:
-                size += len(chunk.data) + _REQUEST_BYTES
+        size = _REQUEST_BYTES
+        if options_of(request) != NO_OPTIONS:
+            size += held_bytes(request)
+        else:
+            for part in request.parts:
+                for chunk in part.chunks:
+                    size += len(chunk.data) + _REQUEST_BYTES
         if self._inflight.try_enter(size):
             call = dispatcher.start(request, partition, wait_s, size)
             call.observed_us = self._clock.observed_us

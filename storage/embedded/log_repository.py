@@ -53,6 +53,7 @@ from allsource.storage.model.append import (
     result_of,
     result_of_retry,
 )
+from allsource.storage.model.append_fields import wire_bytes
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
@@ -230,7 +231,7 @@ class LogRepository(EventStreamRepository):
     async def _append_checked(
         self, request: AppendRequest, events: Sequence[Sequence[PackedEvent]]
     ) -> AppendResult:
-        size, is_packed = request.data_bytes(), all(map(_chunks_of, request.parts))
+        size, is_packed = wire_bytes(request), all(map(_chunks_of, request.parts))
         if not is_packed or size >= LARGE_APPEND_BYTES:
             storage = self._storage
             events = [tuple(some) for some in events]  # the caller may reuse its list meanwhile

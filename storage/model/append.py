@@ -188,13 +188,11 @@ class AppendRequest(NamedTuple):
     firing: _OptionalFiring = None
 
     def data_bytes(self) -> int:
-        """The size of its events, labels and timers on the wire, in bytes."""
-        size = label_bytes(self.labels) if self.labels else 0
+        """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""
+        size = 0
         for part in self.parts:
             for chunk in part.chunks:
                 size += len(chunk.data)
-        for timer in self.timers:
-            size += size_of(timer.chunks) + len(timer.name) + label_bytes((timer.labels,))
         return size
 
     def timer_streams(self) -> list[str]:

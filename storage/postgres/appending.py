@@ -35,6 +35,7 @@ from allsource.storage.model.append import (
     result_of,
     result_of_retry,
 )
+from allsource.storage.model.append_fields import is_plain
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import Deletion, DeletionState, applied
@@ -147,10 +148,8 @@ class Appending:
         caller must roll back."""
         parts = self.request.parts
         try:
-            usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
+            usual = is_plain(self.request) and not tag_of(parts[0].stream)
             usual = usual and not self.decides_first and not parts[0].stream.startswith(DELETIONS)
-            usual = usual and self.request.timestamp_us is None and not self.request.labels
-            usual = usual and not self.request.checks and not may_change_timers(self.request)
             if usual and (result := await self._write_then_decide(connection)):
                 return result
             return await self._decide_then_write(connection)

@@ -35,6 +35,7 @@ from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, S
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
 from allsource.storage.model.append import AppendRequest, check_append, deletion_request
+from allsource.storage.model.append_fields import options_in
 from allsource.storage.model.backoff import backoff_s
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.deletions import truncation
@@ -187,7 +188,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         appending = Appending(
             partition, request, checked, self._clock_us, self._scavenger.window_start_us()
         )
-        if (request.labels or request.timers or request.cancelled_timers) and not self._has_label_tables:
+        if not self._has_label_tables and any(field.format_4 for field in options_in(request)):
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
         appending.has_label_tables = self._has_label_tables

@@ -16,6 +16,7 @@ from contextvars import ContextVar
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
+from allsource.storage.model.append_fields import options_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected
 from allsource.storage.model.expected import ANY
@@ -85,8 +86,7 @@ def _labels_of_each(request: AppendRequest) -> tuple[tuple[str, ...], ...]:
 
 def _is_conditional(request: AppendRequest) -> bool:
     expects = any(part.expected != ANY for part in request.parts)
-    others = request.expected_tag != ANY or request.condition is not None or bool(request.checks)
-    return expects or others or bool(request.marks or request.timers or request.cancelled_timers)
+    return expects or any(field.is_conditional for field in options_in(request))
 
 
 async def _append_missing(request: AppendRequest, send: Send, results: list[AppendResult]) -> None:

@@ -14,7 +14,8 @@ from allsource.cluster.protocol.protocol_2 import DiallerAdapter
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.users import User
 from allsource.node.requests.context import RequestContext
-from allsource.storage.model.append import AppendRequest, StreamCheck, append_part
+from allsource.storage.model.append import AppendRequest, StreamCheck, append_part, may_change_timers
+from allsource.storage.model.append_fields import cost_of, held_bytes, is_plain, options_in, wire_bytes
 from allsource.storage.model.packing import pack
 from allsource.storage.model.timers import Firing, cancellations_of, timers_of
 from tests.node.users import grant
@@ -84,3 +85,25 @@ def test_a_node_of_protocol_2_gets_only_the_fields_that_it_knows(name: str) -> N
         assert not FIELDS[name].in_protocol_2
     else:
         assert FIELDS[name].in_protocol_2
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_rate_limits_and_inboxes_count_the_data_of_a_field(name: str) -> None:
+    request = with_field(name)
+    assert wire_bytes(request) == cost_of(request).size >= 0.8 * (len(pack(request)) - 100)
+
+
+def test_the_names_of_many_parts_are_charged() -> None:
+    request = AppendRequest(tuple(append_part(name, NewEvent.json("T"), "any") for name in NAMES))
+    assert RequestContext(request, 0, 0, 0, False, print).size >= held_bytes(request) >= len(pack(request))
+
+
+def test_fast_paths_serve_only_the_fields_that_they_know() -> None:
+    assert [name for name in FIELDS if is_plain(with_field(name))] == ["parts", "partition", "after_us"]
+    assert not is_plain(PLAIN._replace(parts=PLAIN.parts * 2))
+
+
+@pytest.mark.parametrize("name", FIELDS)
+def test_the_decision_sees_each_field_that_concerns_timers(name: str) -> None:
+    request = with_field(name)
+    assert may_change_timers(request) == any("timers" in field.protocol_3 for field in options_in(request))

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import AppendedStream, AppendRequest, AppendResult, ReadStream
-from allsource.node.requests.context import MARK_BYTES, REQUEST_OVERHEAD_BYTES, Deadlines, RequestContext
+from allsource.node.requests.context import REQUEST_OVERHEAD_BYTES, Deadlines, RequestContext
+from allsource.storage.model.append_fields import ITEM_BYTES
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -119,7 +120,7 @@ def test_the_size_of_a_request_is_the_size_of_its_content() -> None:
     large, _ = context(append(("a", events(size=900))))
     marks, _ = context(marks_alone(*[Mark(f"m{number}", 1, 0) for number in range(10)]))
     assert large.size > small.size + 850
-    assert marks.size >= REQUEST_OVERHEAD_BYTES + 10 * MARK_BYTES
+    assert marks.size >= REQUEST_OVERHEAD_BYTES + 10 * ITEM_BYTES
 
 
 def test_the_event_types_of_a_read_count_too() -> None:
