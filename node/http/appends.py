@@ -8,7 +8,8 @@
     part   = "expected_version"?: expected, "events"?: [event, ...], "labels"?: [str, ...],
              "timers"?: [timer, ...], "cancel_timers"?: [str, ...]
     timer  = {"name": str, "due": time | "delay_ms": number, "event": event, "labels"?: [str, ...]}
-    condition = {"query": [{"labels"?: [str, ...], "types"?: [str, ...]}, ...], "after"?: number}
+    condition = {"query": [{"labels"?: [str, ...], "types"?: [str, ...]}, ...],
+                 "after"?: number, "history"?: number}
     mark   = {"name": str, "position": number, "generation"?: number}
     event  = {"id"?: UUID, "type": str, "data": value, "metadata"?: value,
               "encoding"?: "json" | "base64", "metadata_encoding"?: "json" | "base64"}
@@ -116,6 +117,7 @@ class ConditionDraft(NamedTuple):
 
     query: Sequence[Mapping[str, Sequence[Any]]]
     after: Any = None
+    history: Any = None
 
 
 class StreamDraft(NamedTuple):
@@ -334,7 +336,8 @@ def condition_of(draft: ConditionDraft, where: str) -> Condition:
     for i, item in enumerate(draft.query):
         labels = _at(f"{where}query[{i}].labels", labels_of, "labels", item.get("labels"))
         query.append(_at(f"{where}query[{i}].types", Match, labels, item.get("types", ())))
-    return Condition(query, _number(draft.after, f"{where}after"))
+    after, history = _number(draft.after, f"{where}after"), _number(draft.history, f"{where}history")
+    return Condition(query, after, history=history)
 
 
 def _event(draft: EventDraft, where: str, bytes_max: int) -> PackedEvent:

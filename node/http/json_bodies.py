@@ -120,6 +120,13 @@ _AnyType = Annotated[
         {"type": "array", "items": schemas.EVENT_TYPE, "maxItems": NAMES_MAX["types"]},
     ),
 ]
+_History = Annotated[
+    Raw,
+    _raw_value_schema(
+        "The `history` of the read that returned `after`. The append fails if a restore came since.",
+        schemas.OPTIONAL_COUNT,
+    ),
+]
 _After = Annotated[
     Raw,
     _raw_value_schema(
@@ -170,6 +177,7 @@ class Condition(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
     query: Annotated[list[Match], msgspec.Meta(extra_json_schema={"maxItems": MATCHES_MAX})]
     after: _After | UnsetType = UNSET
+    history: _History | UnsetType = UNSET
 
 
 _NewTimers = Annotated[list[NewTimer], msgspec.Meta(extra_json_schema={"maxItems": TIMERS_MAX})]

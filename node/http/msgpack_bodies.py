@@ -171,7 +171,7 @@ class _BodyReader:
         return timers
 
     def condition(self, where: str) -> ConditionDraft:
-        known = {"query": self.query, "after": self.scalar}
+        known = {"query": self.query, "after": self.scalar, "history": self.scalar}
         return ConditionDraft(**self.fields(known, f"{where}.", "query"))
 
     def query(self, where: str) -> list[dict[str, Any]]:

@@ -191,6 +191,8 @@ def page_body(form: str, page: Page, asked: PageRead) -> bytes:
     if page.deleted:
         fields["deleted"] = page.deleted
     if isinstance(asked, ReadTag) and asked.query is not None:
+        if isinstance(page, TagPage) and page.history is not None:
+            fields["history"] = page.history
         fields["last_number"] = seen_up_to(asked, fields["last_number"], page.next_from)
         return events_body(form, fields, matching_events(asked, page.events()))
     return events_body(form, fields, _wanted(page, asked))

@@ -162,6 +162,9 @@ class TagPage(TypedDict):
             description="The number of the tag's newest event, or 0. With `query`, the last one covered.",
         ),
     ]
+    history: NotRequired[
+        Annotated[int, Meta(ge=0, description="With `query`: the `history` for a condition.")]
+    ]
     next_from: _NextFrom
     deleted: NotRequired[_Deleted]
     events: list[StoredEvent]

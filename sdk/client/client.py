@@ -632,8 +632,8 @@ class Client:
         other arguments are as in `read_stream`. An unused tag has no events, and its last number is 0.
 
         A `query` selects the events that match any of its items, and that are not erased. The default is
-        then no limit, and the result is shorter than `limit` only at the end. Pass its `last_number` as the
-        `after` of a `Condition`.
+        then no limit, and the result is shorter than `limit` only at the end. Pass its `last_number` and
+        its `history` as the `after` and the `history` of a `Condition`.
         """
         limit = queries.tag_limit(limit, query)
         size, send = queries.limit_of(limit), self._sender(timeout_s)
@@ -644,7 +644,9 @@ class Client:
             return await paging.collect(read, send, unpacking.tag_events, one_page=limit is not None)
         events = await searches.read_matching(read, partial(paging.search_page, send))
         partition = partition_of_tag(tag, self._partition_count())
-        return TagEvents(tag, partition, list(events), events.last_number, events.next_from)
+        return TagEvents(
+            tag, partition, list(events), events.last_number, events.next_from, 0, events.history
+        )
 
     def find(
         self,

@@ -144,7 +144,7 @@ async def collect(
     page empty: callers take such a page for the end.
     """
     events: list[Event] = []
-    first, limit, end, deleted = read, read.limit, 0, 0
+    first, limit, end, deleted, history = read, read.limit, 0, 0, None
     while True:
         call = await start(read if one_page else read._replace(limit=min(limit - len(events), PAGE_EVENTS)))
         page: Page = await call.future
@@ -153,6 +153,9 @@ async def collect(
             left = [event for event in events if event.version >= page.first_version]
             events, deleted = left, deleted + len(events) - len(left)
         events += unpacked.events
+        if isinstance(unpacked, TagEvents):  # the first page's, in case a restore came between two
+            history = history if end else unpacked.history
+            unpacked = replace(unpacked, history=history)
         end, deleted = end or newest_of(page), deleted + unpacked.deleted
         is_last = not page.next_from or (read.forward and page.next_from > end)
         is_emptied = not events and (page.slices or page.deleted) and not _is_filtered(read)

@@ -8,7 +8,7 @@ and close the connection.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
@@ -63,7 +63,8 @@ class TagEvents:
     for `expected_tag`. `next_from` is 0 if there is no next page. `deleted` is as in `StreamEvents`.
 
     After a read with a query or without a limit, `last_number` is the number up to which `events` is
-    complete, so a condition on it never passes over an event that the caller has not seen.
+    complete, so a condition on it never passes over an event that the caller has not seen. Pass
+    `history` to the condition too. It is None if the node runs a release before 0.5.0.
     """
 
     tag: str
@@ -72,6 +73,7 @@ class TagEvents:
     last_number: int
     next_from: int
     deleted: int = 0
+    history: int | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,7 @@ def tag_events(page: TagPage, call: Call) -> TagEvents:
     """A page of a tag, unpacked."""
     events = wanted_of(page, call)
     return TagEvents(
-        page.tag, page.partition, events, page.last_number, page.next_from, deleted=page.deleted
+        page.tag, page.partition, events, page.last_number, page.next_from, page.deleted, page.history
     )
 
 

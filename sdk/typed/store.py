@@ -10,7 +10,7 @@ from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar, overload
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import whole_number
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import InvalidRequest, UpgradeRequired
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.labels import Condition, Match, query_of
@@ -208,10 +208,14 @@ class Typed(Generic[V]):
 
         async def load() -> tuple[list[V], Condition]:
             page = await self.base.read_tag(tag, query=items, limit=None)
-            return [self.types.to_value(event) for event in page.events], Condition(items, page.last_number)
+            condition = Condition(items, page.last_number, history=page.history)
+            return [self.types.to_value(event) for event in page.events], condition
 
         async def store(decision: Decision[V], condition: Condition) -> AppendResult:
-            return await self.append(stream, **vars(decision), fail_if=condition)
+            try:
+                return await self.append(stream, **vars(decision), fail_if=condition)
+            except UpgradeRequired:  # in a rolling upgrade, the leader may now run release 0.4
+                return await self.append(stream, **vars(decision), fail_if=condition._replace(history=None))
 
         return await update(load, decide, store, attempts)
 

@@ -79,7 +79,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import Event
 from allsource.storage.model.finding import FindEvents, Found, FoundPage, Search
 from allsource.storage.model.forced import found_history
-from allsource.storage.model.history import CONTINUED, Lineage, history_id
+from allsource.storage.model.history import CONTINUED, Lineage, current_history, history_id
 from allsource.storage.model.log import (
     MarkAt,
     PartitionState,
@@ -538,7 +538,8 @@ class LogRepository(EventStreamRepository):
         if isinstance(read, FindEvents):
             page = self._reader.find(read, index)
         else:
-            page = self._reader.read_tag(read, partition, index)
+            history = current_history(forks_in(end.configurations))
+            page = self._reader.read_tag(read, partition, index)._replace(history=history)
         await self._wait_until_durable(partition, index)
         self._still(storage)
         return Found.of(read, page, self._seen(page.events()))

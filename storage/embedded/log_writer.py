@@ -18,7 +18,8 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.append import size_in_record
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, StoredAppend, make_entry
 from allsource.storage.model.errors import OutcomeUnknown
-from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
+from allsource.storage.model.history import Lineage
+from allsource.storage.model.log import HardState, PartitionState, PartitionWrite, forks_in
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.reading.log_view import LogView
 
@@ -97,8 +98,12 @@ class LogWriter:
         """The log against which the partition's next append is decided."""
         view = self._views.get(partition)
         if view is None:
-            view = self._views[partition] = LogView(self._storage(), partition, self._window_start_us)
+            view = LogView(self._storage(), partition, self._window_start_us, self._lineage)
+            self._views[partition] = view
         return view
+
+    def _lineage(self, partition: int) -> Lineage:
+        return forks_in(self._end_of(partition).configurations)
 
     def is_ahead(self, partition: int) -> bool:
         """Whether the partition has accepted appends that are not written yet."""

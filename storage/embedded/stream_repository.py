@@ -792,8 +792,8 @@ class EventStreamRepository(ABC):
         Tag numbers start at 1. By default the read starts at the first event, or at the newest if
         `backward`. The other arguments are as in `read_stream`. An unused tag gives an empty list.
 
-        A `query` is as in `Client.read_tag`. The list then also has the attributes `events`, `last_number`
-        and `next_from` of that result.
+        A `query` is as in `Client.read_tag`. The list then also has the attributes `events`, `last_number`,
+        `history` and `next_from` of that result.
         """
         size = page_size(queries.tag_limit(limit, query))
         read = queries.tag_read(

@@ -129,7 +129,7 @@ STREAMS_MAX = 1024
 _PART_OVERHEAD = 64
 """Approximate size of a part's header or of a mark, without its names."""
 
-_OptionalTime = Natural | None
+_OptionalNatural = Natural | None
 _OptionalCondition = Condition | None
 _OptionalFiring = Firing | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
@@ -171,14 +171,15 @@ class AppendRequest(NamedTuple):
     `expected_tag` is the number of the newest event under the streams' tag, or `ANY`. `partition` is
     required if there are no streams, and is otherwise -1. `timestamp_us` replaces the leader's time, to
     import history. `after_us` is the highest timestamp that the writer has seen, or 0. `labels` has the
-    labels of each part, or is empty if no part has any.
+    labels of each part, or is empty if no part has any. `condition_history` is `Condition.history`,
+    which the condition's tuple does not hold.
     """
 
     parts: tuple[AppendPart, ...]
     expected_tag: Annotated[int, msgspec.Meta(ge=ANY, le=NUMBER_MAX)] = ANY
     marks: tuple[Mark, ...] = ()
     partition: Annotated[int, msgspec.Meta(ge=-1, le=PARTITION_MAX)] = -1
-    timestamp_us: _OptionalTime = None
+    timestamp_us: _OptionalNatural = None
     after_us: Natural = 0
     labels: Annotated[tuple[Labels, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
     condition: _OptionalCondition = None
@@ -186,6 +187,7 @@ class AppendRequest(NamedTuple):
     timers: Annotated[tuple[SetTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
     cancelled_timers: Annotated[tuple[CancelTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
     firing: _OptionalFiring = None
+    condition_history: _OptionalNatural = None
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""
@@ -247,6 +249,10 @@ class DecisionLog(TimerLog, Protocol):
 
     def mark(self, name: str) -> MarkAt | None:
         """The mark, None if it was never set."""
+        ...
+
+    def history(self) -> int:
+        """The id of the history in which the log continues (`model.history`)."""
         ...
 
     def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
@@ -670,6 +676,9 @@ def _decide_condition(
     assert condition is not None
     after = condition.after
     last, index = log.tag(tag)
+    named = request.condition_history
+    if after and named is not None and named != (history := log.history()):
+        return ExpectationFailed(ConditionFailed(tag, after, last_number=last, history=history), index)
     if after > last:  # the writer has read events that this log does not have
         return ExpectationFailed(ConditionFailed(tag, after, last_number=last), index)
     found = None if after == last else log.first_match(tag, condition.query, max(after, checked_to))
@@ -945,15 +954,16 @@ def settles(error: AllsourceError, request: object) -> bool:
     """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
 
     A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
-    or tag number that has been passed, has a condition that an event matches, moves a mark backward, or
-    uses ids that belong to other content. An attempt that did succeed is recognized by its event ids before
-    any other check. The exception is an append without events: it has no ids, and its marks and the streams
-    that it checks may have advanced since.
+    or tag number that has been passed, has a condition that an event matches or that names another
+    history, moves a mark backward, or uses ids that belong to other content. An attempt that did succeed is
+    recognized by its event ids before any other check. The exception is an append without events: it has no
+    ids, and its marks and the streams that it checks may have advanced since.
     """
     if isinstance(request, AppendRequest) and not request.parts:
         return False
     if isinstance(error, ConditionFailed):
-        return "number" in error.details  # otherwise the tag can still reach the condition's `after`
+        # Otherwise the tag can still reach the condition's `after`.
+        return "number" in error.details or "history" in error.details
     if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
         expected, actual = error.details.get("expected"), error.details.get("actual")
         if expected == "no_stream":

@@ -133,6 +133,7 @@ FIELDS = {
     "cancelled_timers": _of_timer_changes("cancelled_timers", _of_cancellations),
     # The service takes a firing only from a node.
     "firing": Field(None, None, is_conditional=True, protocol_3="keep timers"),
+    "condition_history": Field(None, None, is_conditional=True, protocol_3=_EXPECT),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

@@ -168,20 +168,26 @@ class WrongExpectedTag(Rejected):
 class ConditionFailed(Rejected):
     """An event matches the append's `fail_if`. `details["number"]` is its tag number.
 
-    If the condition's `after` is beyond the tag's newest event, `details` has `last_number` instead.
+    If the condition's `after` is beyond the tag's newest event, `details` has `last_number` instead. If
+    it belongs to another history, `details` also has the current `history`.
     """
 
     code = "condition_failed"
 
-    def __init__(self, tag: str, after: int, number: int = 0, *, last_number: int = 0) -> None:
-        if number:
+    def __init__(
+        self, tag: str, after: int, number: int = 0, *, last_number: int = 0, history: int | None = None
+    ) -> None:
+        details = {"number": number} if number else {"last_number": last_number}
+        if history is not None:
+            details["history"] = history
+            cause = f"the number {after} was read before a restore or a recovery, or from another store"
+        elif number:
             cause = f"event {number} matches the condition, which allows none after {after}"
         else:
             cause = (
                 f"the condition begins after event {after}, but the tag ends at {last_number}. The number"
                 " belongs to another tag, or a restore has lost events"
             )
-        details = {"number": number} if number else {"last_number": last_number}
         super().__init__(
             f"tag {tag!r}: {cause}; read the tag and decide again", tag=tag, after=after, **details
         )

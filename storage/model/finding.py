@@ -107,13 +107,15 @@ class Found(NamedTuple):
     next_from: int
     next_us: int = 0
     is_restricted: bool = False
+    history: int | None = None
+    """As in `TagPage`."""
 
     @classmethod
     def of(cls, search: Search, page: FoundPage | TagPage, events: list[Event]) -> Found:
         """The result of a page that holds these events."""
         wanted = matching_events(search, events)
         if isinstance(page, TagPage):
-            return cls(wanted, page.last_number, page.next_from)
+            return cls(wanted, page.last_number, page.next_from, history=page.history)
         return cls(wanted, page.last_number, page.next_from, page.next_us, page.is_restricted)
 
 
@@ -141,6 +143,8 @@ class TagEventList(list[Event]):
 
     last_number: int
     """The `after` for a condition. Only a read with a query sets it."""
+    history: int | None
+    """The `history` for a condition. Only a read with a query sets it."""
     next_from: int
     """Where the next page starts, or 0 at the end. Only a read with a query sets it."""
 

@@ -102,10 +102,24 @@ class _ConditionFields(NamedTuple):
 class Condition(_ConditionFields):
     """The `fail_if` of an append: it fails if an event under its `{tag}` matches any item of `query` and
     has a tag number above `after`. An empty query matches every event. The constructor raises
-    `InvalidRequest`."""
+    `InvalidRequest`.
 
-    __slots__ = ()
+    `history` is that of the read that returned `after`. With it, the append also fails if the store was
+    restored since the read. It is an attribute outside the tuple, so `==` ignores it.
+    """
 
-    def __new__(cls, query: Match | Iterable[Match], after: int | None = 0) -> Self:
+    history: int | None = None
+
+    def __new__(
+        cls, query: Match | Iterable[Match], after: int | None = 0, *, history: int | None = None
+    ) -> Self:
         number = 0 if after is None else whole_number("after", after, 0)
-        return new_tuple(cls, (query_of("query", query), number))
+        condition = new_tuple(cls, (query_of("query", query), number))
+        if history is not None:
+            condition.history = whole_number("history", history, 0)
+        return condition
+
+    def _replace(self, **changes: Any) -> Self:
+        return type(self)(**{**self._asdict(), **vars(self), **changes})
+
+    __replace__ = _replace  # type: ignore[assignment, unused-ignore]  # for `copy.replace`

@@ -245,7 +245,8 @@ class PartitionPage(NamedTuple):
 class TagPage(NamedTuple):
     """A page of a tag's events by number; `last_number` is the newest committed one.
 
-    `slices`, `next_from` and `deleted` as in `StreamPage`.
+    `slices`, `next_from` and `deleted` as in `StreamPage`. `history` is the one in which the page was read
+    (`model.history`), or None if the node does not say.
     """
 
     tag: str
@@ -256,6 +257,7 @@ class TagPage(NamedTuple):
     slices: Slices
     deleted: Natural = 0
     labels: SliceLabels = ()
+    history: Natural | None = None
 
     def events(self) -> list[Event]:
         """The events of its slices in reading order (descending if the read was backward)."""

@@ -42,6 +42,7 @@ from allsource.storage.model.deletions import Deletion, DeletionState, applied
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
+from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import ReadTag
@@ -101,6 +102,10 @@ class _Log:
     timer_records: dict[str, tuple[StreamTimers, Place]] = field(default_factory=dict)
     unused_ids: set[bytes] = field(default_factory=set)
     """The ids to which `known` does not apply. Only a firing needs to tell them apart."""
+    history_id: int = ORIGIN
+
+    def history(self) -> int:
+        return self.history_id
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         return self.timer_records.get(stream) or (StreamTimers(stream), NOWHERE)
@@ -142,6 +147,8 @@ class Appending:
     """Whether the schema is known to have them."""
     checked_to: int = 0
     """The tag number up to which no event matches the condition."""
+    history: int = ORIGIN
+    """The id of the schema's history."""
 
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
@@ -269,6 +276,7 @@ class Appending:
             dict(zip(tags, numbers, strict=True)) if tags else {},
             _marks(names, *marks) if names else {},
             dict(zip(asked, records, strict=True)),
+            history_id=self.history,
         )
         if may_change_timers(self.request) and (
             command is None or await timers.may_exist(connection, command)

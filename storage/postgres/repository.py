@@ -42,7 +42,7 @@ from allsource.storage.model.deletions import truncation
 from allsource.storage.model.errors import CheckpointsUnsupported, NotFound, Overloaded, StreamDeleted
 from allsource.storage.model.events import Event, new_event_id
 from allsource.storage.model.finding import Found, Search
-from allsource.storage.model.history import Lineage
+from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import PageRead, ReadStream, ReadTag
 from allsource.storage.model.partition import (
@@ -192,6 +192,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             await self._transact(partial(allow_labels, target=self.target))
             self._has_label_tables = True
         appending.has_label_tables = self._has_label_tables
+        appending.history = current_history(self._founding)
 
         async def delete(connection: Any) -> AppendResult:
             await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
@@ -347,7 +348,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
             lambda has_tables: search(self._pool, read, has_label_tables=has_tables)
         )
         self._seen(found.events)
-        return found
+        return found._replace(history=current_history(self._founding))
 
     async def _with_labels(self, read: Callable[[bool], Awaitable[T]]) -> T:
         """Call `read` with whether the schema has the tables for labels. Another process may add them at

@@ -15,6 +15,7 @@ from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.conditions import Matched, Unfinished
 from allsource.storage.model.deletions import DeletionState, head_of, record_in, state_at
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
+from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
@@ -46,6 +47,7 @@ class LogView:
         "_indexes",
         "_is_ahead",
         "_labels",
+        "_lineage",
         "_marks",
         "_tagged",
         "_tags",
@@ -54,8 +56,16 @@ class LogView:
         "partition",
     )
 
-    def __init__(self, indexes: Storage, partition: int, window_start_us: Callable[[], int]) -> None:
-        """`window_start_us` returns the time at which the deduplication window begins now."""
+    def __init__(
+        self,
+        indexes: Storage,
+        partition: int,
+        window_start_us: Callable[[], int],
+        lineage: Callable[[int], Lineage],
+    ) -> None:
+        """`window_start_us` returns the time at which the deduplication window begins now, and `lineage`
+        the forks of a partition."""
+        self._lineage = lineage
         self.partition = partition
         self._window_start_us = window_start_us
         self._indexes = indexes
@@ -117,6 +127,10 @@ class LogView:
             if mark is not None:
                 self._marks[name] = mark
         return mark
+
+    def history(self) -> int:
+        """See `append.DecisionLog.history`."""
+        return current_history(self._lineage(self.partition))
 
     def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
         """See `append.DecisionLog.first_match`."""

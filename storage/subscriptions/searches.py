@@ -61,7 +61,7 @@ async def read_matching(read: ReadTag, fetch: Fetch) -> TagEventList:
     the end that its first page reported."""
     events, most = TagEventList(), read.limit
     found = await fetch(read._replace(limit=min(most, PAGE_EVENTS)))
-    end = found.last_number
+    end, events.history = found.last_number, found.history
     events += found.events
     while len(events) < most and 0 < found.next_from <= end:
         limit = min(most - len(events), PAGE_EVENTS)

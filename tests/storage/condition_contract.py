@@ -50,6 +50,19 @@ class ConditionContract:
 
     # -- conditions
 
+    async def test_a_number_of_another_history_is_detected(self, events: EventStreamRepository) -> None:
+        await events.append(A, new())
+        page = await events.read_tag("term", query=[])
+        assert page.history is not None
+        own, event = Condition([], page.last_number, history=page.history), new()
+        foreign = own._replace(history=page.history + 1)
+        with pytest.raises(ConditionFailed, match="another store") as raised:
+            await events.append(B, event, fail_if=foreign._replace(after=1))
+        assert raised.value.details["history"] == page.history
+        await events.append(B, event, fail_if=own)
+        assert (await events.append(B, event, fail_if=foreign)).duplicate
+        await events.append(B, new(), fail_if=Condition([Match(["unused"])], history=foreign.history))
+
     async def test_a_condition_fails_for_a_later_matching_event(
         self, events: EventStreamRepository
     ) -> None:

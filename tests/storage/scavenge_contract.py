@@ -56,7 +56,7 @@ class Writer:
 
     @property
     def log(self):
-        return LogView(self.storage, P, lambda: self.window_start_us)
+        return LogView(self.storage, P, lambda: self.window_start_us, lambda _: ())
 
     def request(self, stream, count=1, marks=(), labels=()):
         size = self.random.choice((8, 8, 900))
@@ -154,7 +154,7 @@ class Writer:
 
     def summary(self):
         """What scavenging must not change."""
-        storage, log = self.storage, LogView(self.storage, P, lambda: NEVER)
+        storage, log = self.storage, LogView(self.storage, P, lambda: NEVER, lambda _: ())
         return (
             storage.load(P),
             [(storage.head(P, stream), log.head(stream), log.deletion(stream)) for stream in STREAMS],

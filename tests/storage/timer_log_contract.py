@@ -58,7 +58,7 @@ class TimerWriter:
 
     def write(self, *requests):
         """Decide requests that concern different streams, and store them in one entry."""
-        log, end = LogView(self.storage, P, lambda: 0), self.storage.load(P)
+        log, end = LogView(self.storage, P, lambda: 0, lambda _: ()), self.storage.load(P)
         decisions = [
             with_timers(request, decide(request, check_append(request, LIMITS), log), log, self.now_us)
             for request in requests
@@ -259,7 +259,7 @@ class TimerLogContract:
         for streams in (STREAMS[::2], STREAMS[1::2]):
             writer.write(*[writer.setting(stream, "t", 999) for stream in streams])
         log = mock.Mock(wraps=storage, has_format_4=True)
-        view = LogView(log, P, lambda: 0)
+        view = LogView(log, P, lambda: 0, lambda _: ())
         assert [view.timers(stream)[0].stream for stream in STREAMS] == STREAMS
         assert log.entries_at.call_count == 2
         assert listed(log, TimersAsOf(writer.last)) == writer.pending

@@ -486,6 +486,11 @@ export interface components {
              * @description The `last_number` of the read on which the decision was based. Without it, any match fails.
              */
             after?: number | null;
+            /**
+             * Format: int64
+             * @description The `history` of the read that returned `after`. The append fails if a restore came since.
+             */
+            history?: number | null;
         };
         /**
          * CurrentBatch
@@ -1247,6 +1252,11 @@ export interface components {
              */
             deleted?: number;
             events: components["schemas"]["StoredEvent"][];
+            /**
+             * Format: int64
+             * @description With `query`: the `history` for a condition.
+             */
+            history?: number;
             /**
              * Format: int64
              * @description The number of the tag's newest event, or 0. With `query`, the last one covered.

@@ -136,6 +136,8 @@ export class Reader<E extends EventType, Cursor> implements AsyncIterable<Record
 export interface TagReader<E extends EventType> extends Reader<E, number> {
   /** The `after` of a condition that is based on these events. It throws until a forward read is `done`. */
   lastNumber(): number;
+  /** The `history` of that condition. Only a read with a `query` has one, from its first page on. */
+  history(): number | undefined;
 }
 
 export function readStream<E extends EventType>(
@@ -177,6 +179,7 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
   const step = options.direction === "backward" ? -1 : 1;
   const query = options.query && stringifyJson(options.query);
   let covered = 0;
+  let history: number | undefined;
   const fetchPage: FetchPage<number> = async (from, limit) => {
     const page = await transport.request(
       "GET /v1/tags/{tag}/events",
@@ -184,6 +187,7 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
       options,
     );
     covered = page.last_number;
+    history ??= page.history;
     return page;
   };
   const reader = new Reader<E, number>(options, fetchPage, (event) => (event.tag_number ?? 0) + step);
@@ -191,7 +195,7 @@ export function readTag<E extends EventType>(transport: Transport, tag: string, 
     if (!reader.done || step < 0) throw invalid("lastNumber() needs a forward read that has reached the end");
     return covered;
   };
-  return Object.assign(reader, { lastNumber });
+  return Object.assign(reader, { lastNumber, history: () => history });
 }
 
 export function readAll<E extends EventType>(transport: Transport, options: ReadAllOptions) {

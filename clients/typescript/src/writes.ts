@@ -17,6 +17,8 @@ export type Timer = { name: string; event: NewEvent; labels?: readonly string[] 
 export interface Condition {
   query: Query;
   after?: number | undefined;
+  /** The `history()` of the read. With it, the append also fails if the store was restored since. */
+  history?: number | undefined;
 }
 
 interface StreamOptions {

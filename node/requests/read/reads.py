@@ -360,6 +360,8 @@ class Reads:
         if isinstance(answer, MarkState):  # its index also serves as a token
             history = history_at(self._replica.lineage(partition), answer.index)
             return answer._replace(index=stamped(answer.index, history))
+        if isinstance(answer, TagPage):
+            return answer._replace(history=history_at(self._replica.lineage(partition), bound))
         return answer
 
 

@@ -259,7 +259,8 @@ class Batcher:
         backlog = self._backlogs.get(partition)
         if backlog is None:
             backlog = self._backlogs[partition] = PendingAppends(
-                LogView(self._store, partition, self._window_start_us), self._responder.answer
+                LogView(self._store, partition, self._window_start_us, self._replica.lineage),
+                self._responder.answer,
             )
         checked = context.checked
         try:

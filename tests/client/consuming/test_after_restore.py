@@ -13,7 +13,16 @@ import structlog
 from allsource.cli.app import run
 from allsource.cli.backup import restoring
 from allsource.cli.control.ports import free_ports
-from allsource.client import Backoff, Client, HandlerFailed, Mark, NewEvent, SqliteTable
+from allsource.client import (
+    Backoff,
+    Client,
+    Condition,
+    ConditionFailed,
+    HandlerFailed,
+    Mark,
+    NewEvent,
+    SqliteTable,
+)
 from allsource.client.consuming import consumer
 from allsource.config.load import load_settings
 from allsource.node.consumer_groups import coordinator
@@ -263,3 +272,20 @@ async def test_a_claim_overtakes_a_mark_that_has_outlasted_the_position(cluster)
     await cluster.append(1)
     await projection.catch_up()
     assert projection.applied == [1]
+
+
+@pytest.mark.parametrize("query", [[], None])
+async def test_a_condition_from_before_a_restore_does_not_pass_over_new_events(cluster, query):
+    async def condition():
+        page = await cluster.client.read_tag("t", query=query)
+        return Condition([], page.last_number, history=page.history)
+
+    await cluster.append(1, stream="{t}")
+    await cluster.back_up()
+    await cluster.append(2, stream="{t}")
+    stale = await condition()
+    await cluster.restore()
+    await cluster.append(3, stream="{t}")
+    with pytest.raises(ConditionFailed, match="before a restore"):
+        await cluster.client.append("{t}", NewEvent.json("T"), fail_if=stale)
+    await cluster.client.append("{t}", NewEvent.json("T"), fail_if=await condition())

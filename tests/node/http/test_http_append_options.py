@@ -62,8 +62,8 @@ def test_a_body_gives_the_request_of_the_python_call(form: str) -> None:
     }
     timers = [Timer("payment", timedelta(seconds=1.5), event), Timer("b", due, event, ["x"])]
     own = StreamAppend("a-{t}", event, 3, labels=LABELS, timers=timers, cancel_timers=["old"])
-    fail_if = {"query": [{"labels": LABELS, "types": ["T"]}, {}], "after": 5}
-    condition = Condition([Match(LABELS, ["T"]), Match()], 5)
+    fail_if = {"query": [{"labels": LABELS, "types": ["T"]}, {}], "after": 5, "history": 9}
+    condition = Condition([Match(LABELS, ["T"]), Match()], 5, history=9)
     expected = append_request("", [own], fail_if=condition, compress=False)
     assert comparable(built(form, {**part, "fail_if": fail_if}, "a-{t}")) == comparable(expected)
 

@@ -52,6 +52,7 @@ FIELDS = {
     ),
     "cancelled_timers": Field(tuple(cancellations_of("other", NAMES)), "append", False),
     "firing": Field(Firing(), None, False),  # the service takes it from no caller
+    "condition_history": Field(7, None, False),
 }
 
 

@@ -209,6 +209,7 @@ def test_only_a_match_settles_an_unknown_outcome() -> None:
     for error, action in [
         (ConditionFailed("t", 5, 6), RetryAction.SETTLE),
         (ConditionFailed("t", 5, last_number=4), RetryAction.LATER),
+        (ConditionFailed("t", 5, last_number=4, history=0), RetryAction.SETTLE),
     ]:
         call = Call(1, request, 0, False, 0, 0.0, None)
         assert judge(call, error, "n1") is RetryAction.SETTLE

@@ -51,7 +51,7 @@ class Owner:
 
     def __init__(self) -> None:
         self.indexes = Indexes()
-        self.view = LogView(self.indexes, 0, lambda: 0)
+        self.view = LogView(self.indexes, 0, lambda: 0, lambda _: ())
         self.group: list[NewAppend] = []
         self.log: list[Entry] = []
 

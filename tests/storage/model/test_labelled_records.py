@@ -87,7 +87,7 @@ def test_an_append_with_invalid_labels_is_rejected(stream: str, labels: tuple) -
 
 
 def test_labels_count_towards_a_batch_and_a_tags_quota() -> None:
-    log, larger = LogView(MemoryStorage(), 0, lambda: 0), labelled(OTHER, "é" * 50)
+    log, larger = LogView(MemoryStorage(), 0, lambda: 0, lambda _: ()), labelled(OTHER, "é" * 50)
     assert size_in_record(larger) >= size_in_record(OTHER) + 100
     totals = [charge_quota(new, "ada", 1000, log).append.marks[0].position for new in (OTHER, larger)]
     assert totals[1] == totals[0] + 100
