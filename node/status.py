@@ -512,6 +512,7 @@ def _move(move: Reassignment) -> MoveView:
             CatchingUp(node=node_of(new.replica), missing_entries=new.missing_entries)
             for new in move.catching_up
         ),
+        waiting=move.waiting,
     )
 
 

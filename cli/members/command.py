@@ -39,6 +39,7 @@ from allsource.cli.members.report import (
     move_rows,
     progress_line,
     status_json,
+    waiting_moves,
 )
 from allsource.cli.options import (
     check_option,
@@ -425,7 +426,7 @@ def show(now: ChangeProgress) -> None:
     echo_table("", MEMBER_COLUMNS, member_rows(now))
     if now.newest.moves:
         echo_table("moves", MOVE_COLUMNS, move_rows(now))
-    for line in missing_replicas(now):
+    for line in (*waiting_moves(now), *missing_replicas(now)):
         say(line)
     if not now.is_done:
         say(progress_line(now, None))
@@ -436,7 +437,8 @@ def _lines(now: ChangeProgress, left_s: float | None) -> list[str]:
     moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
     members = plain_table(MEMBER_COLUMNS, member_rows(now))
-    return [head(now), *members, *moves, *more, *missing_replicas(now), progress_line(now, left_s)]
+    notes = [*waiting_moves(now)[:_MOVES_SHOWN], *missing_replicas(now)]
+    return [head(now), *members, *moves, *more, *notes, progress_line(now, left_s)]
 
 
 class _Screen:

@@ -233,6 +233,15 @@ def _missing(move: MoveView) -> str:
     return ", ".join(cells) or "-"
 
 
+def waiting_moves(now: ChangeProgress) -> list[str]:
+    """A line for each reason why the voters of some partitions cannot change now."""
+    waiting: dict[str, list[int]] = {}
+    for move in now.newest.moves:
+        if move.waiting:
+            waiting.setdefault(move.waiting, []).append(move.partition)
+    return [f"{describe_partitions(held)} cannot move yet: {reason}" for reason, held in waiting.items()]
+
+
 def missing_replicas(now: ChangeProgress) -> list[str]:
     """Describe the partitions that lack replicas, with a line for each node that is down."""
     lines = []
@@ -303,6 +312,7 @@ def status_json(now: ChangeProgress) -> dict[str, Any]:
                 "now": list(move.voters),
                 "wanted": list(move.wanted),
                 "missing_entries": move.missing_entries,
+                "waiting": move.waiting,
             }
             for move in now.newest.moves
         ],

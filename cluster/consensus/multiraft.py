@@ -49,6 +49,7 @@ from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
 from allsource.cluster.consensus.reassignment import Reassignment, Reassignments
 from allsource.cluster.consensus.syncs import StoredEnd, Syncs
 from allsource.cluster.consensus.validation import ProtocolViolation, check_echo, check_term
+from allsource.cluster.membership.domains import SEPARATE, FailureDomains
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.replica_names import node_of, replica_name
@@ -86,6 +87,7 @@ class MultiRaft(Environment):
         replicas: Sequence[Sequence[str]] | None = None,
         generations: Mapping[int, int] | None = None,
         map_version: int = 0,
+        domains: FailureDomains = SEPARATE,
     ) -> None:
         """Start the groups from their stored `states`, one for each partition that this node hosts.
 
@@ -98,6 +100,7 @@ class MultiRaft(Environment):
         * `replicas`: the rows of the cluster map of `map_version` (see `adopt`). If None, placement is
           fixed and there is no control group.
         * `generations`: this node's replica number for each partition where it is not 0.
+        * `domains`: the machines and zones of that map.
         """
         self.node_id = node_id
         self.config = config
@@ -125,7 +128,7 @@ class MultiRaft(Environment):
         """The version of the newest cluster map that was adopted."""
         self._moves = Reassignments(node_id, partition_count)
         if replicas is not None:
-            self._take_map(members, replicas, map_version)
+            self._take_map(members, replicas, map_version, domains)
         generations = generations or {}
         missing = [
             partition
@@ -545,11 +548,13 @@ class MultiRaft(Environment):
         now: int,
         *,
         renewed: Collection[str] = (),
+        domains: FailureDomains = SEPARATE,
     ) -> None:
         """Use this cluster map from now on, unless it is not newer than the current one.
 
         `replicas` are its rows by partition, with the control group's last. `renewed` lists the members
-        whose data directory has changed; everything known about them is discarded.
+        whose data directory has changed; everything known about them is discarded. `domains` are its
+        machines and zones.
 
         A group stays until its own log releases it (`Ready.released`). The node adds new groups with
         `host`.
@@ -565,15 +570,21 @@ class MultiRaft(Environment):
         for peer in self._peers:
             self.detector.watch(peer, now)
             self._links.watch(peer)
-        self._take_map(members, replicas, version)
+        self._take_map(members, replicas, version, domains)
         self._set_damaged(self.damaged[self.node_id])
         self._judge(now)
         self._beat_due = now
         self.wake_at(now)
 
-    def _take_map(self, members: Sequence[str], replicas: Sequence[Sequence[str]], version: int) -> None:
+    def _take_map(
+        self,
+        members: Sequence[str],
+        replicas: Sequence[Sequence[str]],
+        version: int,
+        domains: FailureDomains,
+    ) -> None:
         self.registry.adopt(members, [tuple(map(node_of, row)) for row in replicas])
-        self._moves.adopt(members, replicas, version)
+        self._moves.adopt(members, replicas, version, domains)
 
     def _remove_peer(self, peer: str, now: int) -> None:
         """Forget a peer that left the cluster, or whose data directory was replaced."""

@@ -24,6 +24,7 @@ from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.messages import Heartbeat
 from allsource.cluster.consensus.progress import REPLICATE, Progress
 from allsource.cluster.consensus.quorum import has_majority
+from allsource.cluster.membership.domains import SEPARATE, FailureDomains
 from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import Configuration
 
@@ -35,7 +36,11 @@ EXCHANGED_SINGLY_FROM = 3
 
 
 def next_configuration(
-    present: Configuration, target: Sequence[str], leader: str, ready: Collection[str]
+    present: Configuration,
+    target: Sequence[str],
+    leader: str,
+    ready: Collection[str],
+    domains: FailureDomains = SEPARATE,
 ) -> Configuration | None:
     """The configuration to append after `present`, which must be committed. None if the target is reached,
     or if a replica must first catch up or come back.
@@ -55,32 +60,93 @@ def next_configuration(
     * No replica votes before it has the log. A group of three or more voters replaces one at a time, and
       only while the others form a majority without the new one. The group thus survives the immediate loss
       of the new voter. This matters because an appended configuration cannot be revoked without its own
-      quorum.
+      quorum. If no such step exists although every replica of the target is ready, the group goes straight
+      to the target. A target of three or more survives the loss of any one voter too.
     * The old voters vote until the new ones can do without them. A lost replica is replaced first.
+    * No machine gains a second voter, and no zone gains a quorum that the target would not give to one
+      (`FailureDomains.allows`, rule 47). A joint quorum needs a majority of each set, so that holds in
+      between too.
     """
     if present.outgoing:
         return Configuration(present.voters)
-    voters, able = {*present.voters}, {leader, *ready}
-    coming = [replica for replica in target if replica not in voters]
-    going = voters.difference(target)
-    if coming and going:
-        coming = [replica for replica in coming if replica in able][:1]
-        if not coming:
-            return None
-        going = {min(going, key=lambda replica: _place(replica, coming[0], leader, ready))}
-    elif not (coming or going) or not able.issuperset(coming):
-        return None
-    new = Configuration(tuple(sorted(voters.difference(going).union(coming))), (), present.voters)
-    needed = able if len(voters) < EXCHANGED_SINGLY_FROM else able & voters
-    return new if has_majority(Configuration(new.voters), needed) else None
+    for step in _available_steps(present.voters, target, leader, ready, domains):
+        if domains.allows(present.voters, step, target):
+            return Configuration(step, (), present.voters)
+    return None
 
 
-def _place(
-    replica: str, newcomer: str, leader: str, ready: Collection[str]
-) -> tuple[bool, bool, bool, str]:
-    """The order in which voters are removed: another replica on the new voter's node, then unavailable
-    replicas, and the leader last."""
-    return node_of(replica) != node_of(newcomer), replica == leader, replica in ready, replica
+def _available_steps(
+    voters: Sequence[str],
+    target: Sequence[str],
+    leader: str,
+    ready: Collection[str],
+    domains: FailureDomains,
+) -> list[tuple[str, ...]]:
+    """The voter sets that are nearer to the target and have a majority now, the best first."""
+    present, able = {*voters}, {leader, *ready}
+    coming = [replica for replica in target if replica not in present]
+    going = _in_removal_order(voters, target, leader, ready, domains)
+    steps = [present.difference([old]).union([new]) for old in going for new in coming if new in able]
+    if able.issuperset(coming):
+        if bool(coming) != bool(going):
+            steps.append({*target})
+        # If no exchange is possible, a change of size can make one possible.
+        if coming and len(voters) > len(target):
+            steps.extend([present.difference([old]) for old in going])
+        if len(voters) < len(target):
+            steps.extend([present.union([new]) for new in coming])
+    needed = able if len(voters) < EXCHANGED_SINGLY_FROM else able & present
+    ordered = [tuple(sorted(step)) for step in steps]
+    available = [step for step in ordered if has_majority(Configuration(step), needed)]
+    if (coming or going) and able.issuperset(target) and has_majority(Configuration(tuple(voters)), able):
+        available.append(tuple(sorted(target)))
+    return available
+
+
+def _in_removal_order(
+    voters: Sequence[str],
+    target: Sequence[str],
+    leader: str,
+    ready: Collection[str],
+    domains: FailureDomains,
+) -> list[str]:
+    """The voters that the target lacks: first those that share a machine with another voter, then
+    unavailable ones, and the leader last."""
+    machines = [domains.machine_of(replica) for replica in voters]
+    places = [
+        (machines.count(domains.machine_of(replica)) == 1, replica == leader, replica in ready, replica)
+        for replica in voters
+        if replica not in target
+    ]
+    return [place[3] for place in sorted(places)]
+
+
+def reason_to_wait(
+    present: Configuration,
+    target: Sequence[str],
+    leader: str,
+    ready: Collection[str],
+    domains: FailureDomains = SEPARATE,
+) -> str:
+    """Why `next_configuration` has no step toward the target, for operators. Empty if it has one, or if the
+    target is reached."""
+    voters = present.voters
+    if (
+        set(voters) == set(target)
+        or next_configuration(present, target, leader, ready, domains) is not None
+    ):
+        return ""
+    able = {leader, *ready}
+    absent = [replica for replica in target if replica not in able]
+    if not absent:
+        absent = [replica for replica in voters if replica not in able]
+    nodes = sorted({node_of(replica) for replica in absent})
+    reasons = [f"{', '.join(nodes)} must be up and have caught up"] if nodes else []
+    if _available_steps(voters, target, leader, ready, domains):
+        reasons.append("any step now would put too many voters on one machine or in one zone")
+    elif any(replica not in able for replica in voters):
+        reasons.append("too few voters are available to replace or remove one")
+    return "; ".join(reasons)
 
 
 class LaggingReplica(NamedTuple):
@@ -100,6 +166,8 @@ class Reassignment(NamedTuple):
     voters: tuple[str, ...]
     """The current voters; in a joint configuration, both the new and the old ones."""
     catching_up: tuple[LaggingReplica, ...]
+    waiting: str = ""
+    """Why the voters cannot change now; empty if they can."""
 
 
 class _Report(NamedTuple):
@@ -119,15 +187,23 @@ class Reassignments:
         self._control = control
         self._is_member = True
         self._rows: tuple[tuple[str, ...], ...] = ()
+        self._domains = SEPARATE
         self._version = 0
         self._reports: dict[str, _Report] = {}
         """Each peer's latest report."""
         self._busy: set[str] = set()
         """The nodes that are catching up from disk on a partition that this node leads."""
 
-    def adopt(self, members: Sequence[str], rows: Sequence[Sequence[str]], version: int) -> None:
+    def adopt(
+        self,
+        members: Sequence[str],
+        rows: Sequence[Sequence[str]],
+        version: int,
+        domains: FailureDomains = SEPARATE,
+    ) -> None:
         """Use a newer map. `rows` lists the target replicas of each partition."""
         self._version = version
+        self._domains = domains
         self._is_member = self._node_id in members
         self._rows = tuple(tuple(row) for row in rows)
 
@@ -149,8 +225,16 @@ class Reassignments:
             return
         if self._is_behind() and not group.log.configuration.outgoing:
             return
-        voters = group.log.configuration.voters
-        ready = [
+        ready = self._ready(group)
+        step = next_configuration(group.log.configuration, goal, group.replica, ready, self._domains)
+        if step is not None:
+            group.reconfigure(step, now)
+
+    def _ready(self, group: Group) -> list[str]:
+        """The followers on which a change of voters may rely."""
+        leadership, voters = group.leadership, group.log.configuration.voters
+        assert leadership is not None
+        return [
             replica
             for replica, follower in leadership.progress.items()
             if leadership.keeps_up(follower)
@@ -160,9 +244,6 @@ class Reassignments:
                 or self._has_same_map(follower.node)
             )
         ]
-        step = next_configuration(group.log.configuration, goal, group.replica, ready)
-        if step is not None:
-            group.reconfigure(step, now)
 
     def _is_replaced(self, partition: int, replica: str) -> bool:
         """Whether the map names a different replica on this replica's node.
@@ -278,7 +359,9 @@ class Reassignments:
             for replica in target
             if replica not in voters
         )
-        return Reassignment(group.partition, target, voters, catching_up)
+        ready = self._ready(group)
+        waiting = reason_to_wait(group.log.configuration, target, group.replica, ready, self._domains)
+        return Reassignment(group.partition, target, voters, catching_up, waiting)
 
     # -- on every replica
 

@@ -3,6 +3,7 @@
 cluster_map    the members, and the replicas that should host each partition
 changes        every change of the map, as a function from one version to the next
 assignment     redistributes replicas when the members change
+domains        machines and zones, and the changes of voters that respect them
 plan           describes the difference between two maps for operators
 replica_names  the names of replicas, such as `n2@17`
 founding       distinguishes one founding of a cluster from another

@@ -96,6 +96,7 @@ class MoveView(Status, frozen=True, kw_only=True):
     voters: tuple[str, ...]
     wanted: tuple[str, ...]
     catching_up: tuple[CatchingUp, ...]
+    waiting: Annotated[str, Meta(description="Why the voters cannot change now. Empty if they can.")] = ""
 
     @property
     def missing_entries(self) -> dict[str, int | None]:

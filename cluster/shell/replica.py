@@ -40,6 +40,7 @@ from allsource.cluster.consensus.messages import (
 )
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.domains import FailureDomains
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, DiskFull
@@ -186,7 +187,10 @@ class Replica:
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None:
         """Use a newer cluster map. `renewed` lists the members that now have a different data directory."""
         members = [member.id for member in newest.members]
-        self.core.adopt(members, newest.replicas, newest.version, self._clock(), renewed=renewed)
+        domains = FailureDomains(newest.members)
+        self.core.adopt(
+            members, newest.replicas, newest.version, self._clock(), renewed=renewed, domains=domains
+        )
 
     def host(self, state: PartitionState, generation: int) -> None:
         """Start hosting a partition as replica number `generation`, with an empty log."""

@@ -14,6 +14,7 @@ from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.cluster_map import Member as MapMember
+from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.recovery import highest_generation
 from allsource.cluster.membership.router import RequestRouter
@@ -337,6 +338,7 @@ def _build_core(
         replication_factor=present.replication_factor,
         partition_count=present.partitions,
         replicas=present.replicas,
+        domains=FailureDomains(present.members),
         generations=generations,
         map_version=present.version,
         incarnation=context.storage.identity.incarnation,

@@ -24,7 +24,14 @@ from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import command as members_command
 from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.progress import TimeEstimate, is_empty, living, progress
-from allsource.cli.members.report import head, missing_replicas, progress_line, sizes_in, status_json
+from allsource.cli.members.report import (
+    head,
+    missing_replicas,
+    progress_line,
+    sizes_in,
+    status_json,
+    waiting_moves,
+)
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
@@ -558,6 +565,18 @@ def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: Clu
     assert missing_replicas(found) == [
         "n2 has been down for 3m10s: a replica is missing for 32 partitions (0-31)"
     ]
+
+
+def test_status_says_why_moves_wait(three: ClusterMap) -> None:
+    reasons = ["n4 must be up and have caught up"] * 2 + [""]
+    moves = [
+        {"partition": p, "voters": ["n1"], "wanted": ["n4"], "catching_up": [], "waiting": reason}
+        for p, reason in enumerate(reasons)
+    ]
+    found = progress([ClusterStatus.read({**describe(three), "moves": moves})])
+    assert found is not None
+    assert waiting_moves(found) == ["2 partitions (0-1) cannot move yet: n4 must be up and have caught up"]
+    assert [move["waiting"] for move in status_json(found)["moves"]] == reasons
 
 
 def test_an_outage_is_reported_first(three: ClusterMap) -> None:

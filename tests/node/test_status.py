@@ -40,6 +40,7 @@ async def test_a_pending_replica_is_shown() -> None:
         assert moves
         assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
         assert all(move["catching_up"] == ({"node": "n4", "missing_entries": None},) for move in moves)
+        assert all("n4" in move["waiting"] for move in moves)
         assert sampled(view, "map_version") == 1
         assert sampled(view, "moves") == len(moves)
         assert [sampled(view, "members", state) for state in ("joining", "member", "leaving")] == [1, 3, 0]

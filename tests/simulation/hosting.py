@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionWrite
@@ -62,14 +63,22 @@ class Hosting:
         renewed = [
             member.id
             for member in newest.members
-            if (known := before.member(member.id)) is not None and known.replica_id != member.replica_id
+            if (known := before.member(member.id)) is not None
+            and known.replica_id not in ("", member.replica_id)
         ]
         if self._node.driver is not None:
             self._node.driver.adopt(newest, renewed)
         else:
             names = [member.id for member in newest.members]
             clock = self._node.clock()
-            self._node.core.adopt(names, newest.replicas, newest.version, clock, renewed=renewed)
+            self._node.core.adopt(
+                names,
+                newest.replicas,
+                newest.version,
+                clock,
+                renewed=renewed,
+                domains=FailureDomains(newest.members),
+            )
         if self._node.world.random.random() < 0.3:
             late_us = self._node.world.random.randrange(2 * self._node.plan.consensus.suspicion_us)
             self._node.world.after(late_us, self._node.do, self.begin_copies)

@@ -15,6 +15,7 @@ from allsource.cluster.consensus.log import RaftLog
 from allsource.cluster.consensus.messages import AppendReply, RequestVote, VoteReply
 from allsource.cluster.consensus.quorum import stored_by_majority
 from allsource.cluster.consensus.reassignment import Reassignments
+from allsource.cluster.membership.domains import FailureDomains
 from allsource.cluster.membership.replica_names import generation_of, node_of, replica_name
 from allsource.storage.model.entry import Configuration
 
@@ -27,7 +28,7 @@ def _count_guests(self: Leadership, durable: int) -> int:
 
 
 def _all_at_once(
-    present: Configuration, target: Sequence[str], leader: str, ready: Collection[str]
+    present: Configuration, target: Sequence[str], leader: str, ready: Collection[str], _: FailureDomains
 ) -> Configuration | None:
     wanted = tuple(sorted(target))
     return Configuration(wanted) if wanted != present.voters and {*wanted} <= {leader, *ready} else None

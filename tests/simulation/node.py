@@ -15,6 +15,7 @@ from typing import Any
 
 from allsource.cluster.consensus.messages import Append, Ready, Role, RoleChange
 from allsource.cluster.consensus.multiraft import MultiRaft
+from allsource.cluster.membership.domains import FailureDomains
 from allsource.node.replica.driver import Driver
 from tests.simulation.disk import SimDisk
 from tests.simulation.history import AppendOperation, ReadOperation
@@ -158,6 +159,7 @@ class SimNode:
             replicas=newest.replicas if newest is not None else None,
             generations=hosting.copies if hosting is not None else None,
             map_version=newest.version if newest is not None else 0,
+            domains=FailureDomains(newest.members if newest is not None else ()),
         )
         make = self._tools.service or (NodeCode if self.plan.real_node else Service)
         self.driver = make_driver(self) if make is NodeCode else None

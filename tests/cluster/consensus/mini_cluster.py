@@ -14,6 +14,7 @@ from dataclasses import replace
 from allsource.cluster.consensus.messages import Append, Heartbeat, Message
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
+from allsource.cluster.membership.domains import FailureDomains
 from allsource.storage.model.entry import decode_entry
 from allsource.storage.model.log import PartitionState
 from tests import structs
@@ -25,8 +26,9 @@ CONFIG = ConsensusConfig()
 
 
 def founding_map(members: Sequence[str], rows: Sequence[Sequence[str]]) -> ClusterMap:
-    """Version 0, with one row per partition and the control group's row last."""
-    found = tuple(Member(name, "", 0, 0) for name in members)
+    """Version 0, with one row per partition and the control group's row last. `a-2` runs on the machine of
+    `a`."""
+    found = tuple(Member(name, "", 0, 0, machine=name.rpartition("-")[0]) for name in members)
     return ClusterMap(0, "c", len(rows) - 1, 3, found, tuple(map(tuple, rows)))
 
 
@@ -57,6 +59,7 @@ class Node:
             replicas=present.replicas,
             generations=self.generations,
             map_version=present.version,
+            domains=FailureDomains(present.members),
         )
         self.begin_copies(now)
 
@@ -68,7 +71,13 @@ class Node:
 
     def adopt(self, newest: ClusterMap, now: int) -> None:
         self.map = newest
-        self.core.adopt([m.id for m in newest.members], newest.replicas, newest.version, now)
+        self.core.adopt(
+            [m.id for m in newest.members],
+            newest.replicas,
+            newest.version,
+            now,
+            domains=FailureDomains(newest.members),
+        )
         self.begin_copies(now)
 
     def begin_copies(self, now: int) -> None:

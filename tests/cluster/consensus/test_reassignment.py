@@ -131,6 +131,19 @@ def test_moves_report_what_is_missing() -> None:
     assert [one.replica for one in move.catching_up] == ["d@1"]
 
 
+def test_a_second_process_replaces_only_the_voter_on_its_own_machine() -> None:
+    cluster = MiniCluster(ABC, [ABC, ABC])
+    cluster.down = {"b-2"}
+    cluster.change([("a", "b-2", "c-2"), ABC], [*ABC, "b-2", "c-2"])
+    cluster.run(1)
+    assert cluster.voters() == ("a", "b", "c-2@1")
+    (move,) = cluster.nodes["a"].core.moves()
+    assert move.waiting == "b-2 must be up and have caught up"
+    cluster.down = set()
+    cluster.run(2)
+    assert cluster.voters() == ("a", "b-2@1", "c-2@1")
+
+
 def test_few_partitions_catch_up_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first partitions finish early instead of all finishing late: here, one per heartbeat."""
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
