@@ -10,7 +10,7 @@ import signal
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -22,9 +22,12 @@ from allsource.cli.control.processes import NodeProcess, kill_all, until
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.targets import connect
 from allsource.client import Client, NewEvent, Timer
+from allsource.cluster.membership.replica_names import node_of
 from allsource.config.load import load_settings
 from allsource.config.machines import AUTO_PROCESSES_MAX, usable_cores, with_nodes
+from allsource.config.schema import Settings
 from allsource.node.replica.exit import EXIT_STORAGE
+from allsource.storage.open import open_storage
 from integration.harness import (
     CLIENT_SECRET,
     CROWDED_SUSPICION,
@@ -111,6 +114,25 @@ async def fill(cluster: ClusterProcess) -> None:
 async def assert_filled(config: Path) -> None:
     async with connect(load_settings(config)) as client:
         assert [len((await client.read_stream(stream)).events) for stream in STREAMS] == [1] * len(STREAMS)
+
+
+def assert_no_machine_ever_had_two_votes(settings: Settings) -> None:
+    """The logs of the stopped nodes hold every set of voters that was in force."""
+    for node in settings.nodes:
+        store = open_storage(
+            backend="rocksdb",
+            data_dir=node.data_dir,
+            cluster_id=settings.cluster_id,
+            node_id=node.id,
+            partitions=settings.partitions,
+        )
+        with closing(store):
+            logs = [store.load(partition) for partition in range(settings.partitions + 1)]
+        history = [configuration.voters for log in logs for _, configuration in log.configurations]
+        assert history
+        for voters in history:
+            machines = sorted(settings.node(node_of(voter)).machine_id for voter in voters)
+            assert machines == ["n1", "n2", "n3"], voters
 
 
 async def test_the_supervisor_restarts_reloads_and_stops_its_nodes(clusters, monkeypatch) -> None:
@@ -209,12 +231,12 @@ async def test_events_and_timers_arrive_once_when_a_machine_is_killed_while_proc
             working = asyncio.create_task(member.run())
             await place(client, orders[:60])
             set_processes(config, 2)
-            for machine in machines.values():
+            await command("cluster", "apply", config, "--yes", "--no-wait")
+            for machine in (machines["n3"], machines["n1"]):  # n2 is killed before it has its second node
                 assert await machine.stop() == 0
                 machine.start()
                 await cluster.ready(machine.node_id)
             await place(client, orders[60:])
-            await command("cluster", "apply", config, "--yes", "--no-wait")
 
             victim = machines["n2"]
             kill_all([victim])
@@ -222,6 +244,11 @@ async def test_events_and_timers_arrive_once_when_a_machine_is_killed_while_proc
             assert await writers.all_accept(writers.now(), PATIENCE_S) == [], "the others have a quorum"
             await until(lambda: len(handled) == 2 * len(orders), PATIENCE_S, "the group to get each timer")
 
+            async def says_why() -> bool:
+                status = await command("cluster", "status", "--config", config)
+                return any("cannot move yet" in line and "n2-2" in line for line in status.splitlines())
+
+            await wait_for(cluster, says_why, "the status to name the node that the moves wait for")
             victim.start()
             await command("cluster", "apply", config, "--yes")
             cluster.settings = everyone
@@ -232,6 +259,7 @@ async def test_events_and_timers_arrive_once_when_a_machine_is_killed_while_proc
             stored = Counter([(event.stream, event.type) async for event in client.scan(prefix="order-")])
             assert stored == dict.fromkeys(handled, 1)
         assert await faults(cluster, writers.history) == []
+    assert_no_machine_ever_had_two_votes(everyone)
 
 
 async def test_auto_follows_the_cores_and_drops_no_node(clusters: Clusters) -> None:

@@ -454,4 +454,5 @@ STRIKES: dict[str, Callable[[Faults, list[SimNode], Fault], Undo]] = {
     "clock_jump": Faults._clock_jump,
     "false_alarm": Faults._false_alarm,
     **dict.fromkeys(MEMBERSHIP, Faults._change),
+    "scale": Faults._change,
 }

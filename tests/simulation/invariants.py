@@ -7,7 +7,7 @@ Each check is small and incremental, because it runs for every message.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -75,6 +75,8 @@ class Invariants:
         """The replicas that were created in this life of the cluster, with their partitions."""
         self.used_before: set[tuple[str, int]] = set()
         """The replicas that were created before a forced recovery (`disasters`)."""
+        self.domains: Sequence[Callable[[str], str]] = ()
+        """The machine and the zone of a node, if the layout is such that none needs to hold a quorum."""
         self.window = Window(history)
         self.counts: Counter[str] = Counter()
         """How often the situations that deletion adds have occurred."""
@@ -191,6 +193,21 @@ class Invariants:
             for entry in write.entries:
                 if entry.kind == GAP:
                     self._storing_gap(node, write, entry)
+                elif entry.kind == CONFIG:
+                    self._check_spread(node, entry)
+
+    def _check_spread(self, node: Process, entry: Entry) -> None:
+        """A configuration is in force once it is written. A joint quorum includes a majority of its new
+        voters, and the outgoing ones were checked before."""
+        voters = Configuration.decode(entry.payload()).voters
+        for domain_of in self.domains:
+            ((domain, votes),) = Counter(domain_of(node_of(voter)) for voter in voters).most_common(1)
+            if domain and 2 * votes > len(voters):
+                raise Violation(
+                    "rule 47, no machine or zone holds a quorum",
+                    f"{node.name} stores {entry.partition}/{entry.index}, where {domain} has {votes} of "
+                    f"{', '.join(voters)}",
+                )
 
     def _storing_gap(self, node: Process, write: PartitionWrite, gap: Entry) -> None:
         replica = node.disk.view[write.partition]

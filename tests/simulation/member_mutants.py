@@ -1,4 +1,5 @@
-"""Mutants of membership changes, for the theme `exchanges`. They lose committed entries or stall groups."""
+"""Mutants of membership changes, for the themes `exchanges` and `machines`. They lose committed entries,
+stall groups, or gather a quorum in one place."""
 
 from __future__ import annotations
 
@@ -145,3 +146,14 @@ MEMBER_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]
     ),
 }
 """By name: what is broken, and how to break it temporarily."""
+
+MACHINE_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]]]] = {
+    "rule-47-any-machine": (
+        "The steps of a change take each node for a machine",
+        _patched(FailureDomains, "machine_of", lambda _, replica: node_of(replica)),
+    ),
+    "rule-47-any-zone": (
+        "The steps of a change take each machine for a zone",
+        _patched(FailureDomains, "zone_of", FailureDomains.machine_of),
+    ),
+}

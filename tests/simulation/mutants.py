@@ -41,7 +41,7 @@ from tests.simulation.deletion_mutants import DELETION_MUTANTS
 from tests.simulation.disaster_mutants import DISASTER_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
 from tests.simulation.group_mutants import GROUP_MUTANTS
-from tests.simulation.member_mutants import MEMBER_MUTANTS
+from tests.simulation.member_mutants import MACHINE_MUTANTS, MEMBER_MUTANTS
 from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
 from tests.simulation.order_mutants import ORDER_MUTANTS
@@ -444,6 +444,10 @@ MUTANTS: dict[str, Mutant] = {
     **{
         name: Mutant(what, broken=broken, theme="exchanges")
         for name, (what, broken) in MEMBER_MUTANTS.items()
+    },
+    **{
+        name: Mutant(what, broken=broken, theme="machines")
+        for name, (what, broken) in MACHINE_MUTANTS.items()
     },
     **{
         name: Mutant(what, broken=broken, theme="followed")

@@ -34,8 +34,9 @@ class Operator:
         self._invariants = invariants
         self._directories = 0
         founders = [self._member(node.name) for node in nodes[: plan.founders]]
-        zones = {member.id: "" for member in founders}
-        rows = found(zones, plan.partitions, plan.replication_factor)
+        zones = {member.id: member.zone for member in founders}
+        machines = {member.id: member.machine for member in founders}
+        rows = found(zones, plan.partitions, plan.replication_factor, machines)
         self.map = ClusterMap(
             0, "simulated", plan.partitions, plan.replication_factor, tuple(founders), rows
         )
@@ -55,8 +56,9 @@ class Operator:
 
     def _member(self, name: str) -> Member:
         self._directories += 1
-        port = int(name[1:])
-        return Member(name, "", port, 1000 + port, replica_id=f"directory {self._directories}")
+        port, first = int(name[1:]), self._plan.machine_of(name)
+        zone, directory = self._plan.zone_of(name), f"directory {self._directories}"
+        return Member(name, "", port, 1000 + port, zone, directory, machine="" if first == name else first)
 
     # -- the nodes hear of it
 
@@ -128,7 +130,7 @@ class Operator:
 
     def is_done(self) -> bool:
         """Whether the cluster is settled, and no node is still waiting to be admitted or removed."""
-        return self.is_settled() and changes.settle(self.map) is self.map
+        return self.is_settled() and all(member.state is MemberState.MEMBER for member in self.map.members)
 
     def is_known(self) -> bool:
         """Whether every node has applied the newest map."""
@@ -179,6 +181,32 @@ class Operator:
         staying = [m.id for m in self.map.members if m.state is not MemberState.LEAVING]
         if len(staying) > 1:
             self._change(changes.leave(self.map, self._world.random.choice(staying)))
+
+    def scale(self) -> None:
+        """Apply a file with other numbers of `processes`. It may lack the fourth machine, without which
+        every zone still has one. The new nodes start in any order, some of them much later."""
+        random, plan = self._world.random, self._plan
+        names = list(self._nodes)
+        wanted: list[Member] = []
+        for first in range(plan.machines):
+            processes = names[first :: plan.machines]
+            wanted += map(self._member, processes[: random.randint(int(first < 3), len(processes))])
+        for node in [self._nodes[member.id] for member in wanted if self.map.member(member.id) is None]:
+            assert node.hosting is not None
+            node.hosting.wipe()
+            self._world.after(random.randrange(random.choice((1, 8)) * self._every_us), self._arrive, node)
+        self._change(changes.apply(self.map, wanted, plan.replication_factor))
+
+    def _arrive(self, node: SimNode) -> None:
+        """An awaited node starts and joins, once its machine is up."""
+        member, first = self.map.member(node.name), self._nodes[self._plan.machine_of(node.name)]
+        if member is None or not changes.is_awaited(member):
+            return
+        if first is not node and not first.alive:
+            self._world.after(self._every_us, self._arrive, node)
+            return
+        self._change(changes.join(self.map, self._member(node.name)))
+        self._admit(node)
 
     def shuffle(self) -> None:
         """Reassign each partition to random members, which may include some of its current ones."""

@@ -181,6 +181,18 @@ class Plan:
     members, and there is no cluster map."""
     disasters: tuple[str, ...] = ()
     """What ended the cluster's earlier lives, oldest first (`disasters`). Each had this plan's faults."""
+    machines: int = 0
+    """The number of machines, to which the nodes are dealt in turn. 0: each node has its own."""
+    zones: int = 0
+    """The number of zones, to which the machines are dealt in turn. 0: there are none."""
+
+    def machine_of(self, node: str) -> str:
+        """The first node of this node's machine."""
+        return f"n{(int(node[1:]) - 1) % self.machines + 1}" if self.machines else node
+
+    def zone_of(self, node: str) -> str:
+        """The node's zone, or an empty string."""
+        return f"z{int(self.machine_of(node)[1:]) % self.zones}" if self.zones else ""
 
     def earlier(self) -> Plan:
         """The plan of the life before this one."""
@@ -215,7 +227,7 @@ class Plan:
 
     def with_nodes(self, nodes: int) -> Plan:
         """This plan with fewer nodes; faults find their targets among those that are left."""
-        nodes = min(nodes, self.nodes)
+        nodes = min(max(nodes, self.machines), self.nodes)
         return replace(
             self,
             nodes=nodes,

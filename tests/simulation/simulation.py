@@ -83,6 +83,7 @@ class Simulation:
         self.world = World(plan.seed, trace)
         self.history = History()
         self.invariants = Invariants(self.world, self.history, plan.partitions + bool(plan.founders))
+        self.invariants.domains = (plan.machine_of, plan.zone_of) if plan.machines else ()
         self.members = tuple(f"n{number + 1}" for number in range(plan.nodes))
         self.replicas = replica_sets(self.members, plan.partitions, plan.replication_factor)
         tools = self._tools = tools or NodeComponents()

@@ -443,6 +443,30 @@ def _exchanges(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _machines(plan: Plan, random: Random) -> Plan:
+    """Machines raise and lower `processes`, often before the last change is complete, while one machine
+    after another is down and leaders fail (rule 47). A fourth machine may share a zone with the first."""
+    machines = random.choice((3, 4))
+    nodes = machines * random.choice((2, 2, 3))
+    suspicion_us = plan.consensus.suspicion_us
+    plan = replace(_members(plan, random), nodes=nodes, skew=(1.0,) * nodes).lasting(20 * suspicion_us)
+    faults = [
+        *_scatter(plan, random, random.choice((2, 6)), ("scale",), (1,)),
+        *_scatter(plan, random, 3, ("renew", "crash_leader", "isolate_leader"), (0.5, 1.5)),
+    ]
+    for at_us in range(2 * suspicion_us, plan.duration_us, 6 * suspicion_us):
+        machine = tuple(range(random.randrange(machines), nodes, machines))
+        faults.append(Fault("crash", at_us, random.randrange(1, 6 * suspicion_us), machine))
+    return replace(
+        plan,
+        machines=machines,
+        zones=random.choice((0, 3, 3)),
+        founders=random.choice((machines, nodes)),
+        partitions=random.choice((2, 4)),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_us)),
+    )
+
+
 def _disasters(plan: Plan, random: Random) -> Plan:
     """A cluster whose members come and go is restored from checkpoints, or loses most of its disks and is
     recovered by force; some twice. One node is often down at the end of a life, and misses changes."""
@@ -645,6 +669,7 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "ordered": (0, _ordered),
     "members": (2, _members),
     "exchanges": (1, _exchanges),
+    "machines": (0, _machines),
     "disasters": (0, _disasters),  # `draw` gives it every other seed of `members`
     "deletion": (0, _deletion),  # `draw` gives it every fifth seed
     "absences": (0, _absences),
