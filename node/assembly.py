@@ -289,6 +289,7 @@ class Parts:
                 tag_bytes_of=lambda user: self._accounts.limits_of(user).tag_bytes,
                 deletion_refusal=self._formats.deletion_refusal,
                 format_4_refusal=self._formats.format_4_refusal,
+                archive_refusal=self._formats.archive_refusal,
                 ordering_refusal=self._formats.ordering_refusal,
                 growth_refusal=self._formats.growth_refusal,
             )

@@ -146,6 +146,11 @@ class Storage(Protocol):
         ...
 
     @property
+    def has_format_5(self) -> bool:
+        """Likewise for log format 5 (`Entry.has_format_5`)."""
+        ...
+
+    @property
     def log_format_max(self) -> int:
         """The newest log format that it can store. A node reports this to its peers."""
         ...

@@ -19,7 +19,7 @@ from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import FORMAT_WITH_LABELS, Entry, Place
+from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES, Entry, Place
 from allsource.storage.model.errors import CheckpointsUnsupported, Corrupt, StorageFault
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.index_rows import (
@@ -60,14 +60,14 @@ class _Undo(NamedTuple):
 class MemoryStorage:
     """A `Storage` that keeps logs and indexes in memory."""
 
-    log_format_max = FORMAT_WITH_LABELS
+    log_format_max = FORMAT_WITH_ARCHIVES
 
     def __init__(
         self, *, cluster_id: str = "", node_id: str = "", partition_count: int = PARTITION_COUNT
     ) -> None:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
-        self.has_deletions = self.has_format_4 = False
+        self.has_deletions = self.has_format_4 = self.has_format_5 = False
         self._logs = [_MemoryLog(state=PartitionState(p)) for p in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: deque[list[_Undo]] = deque()
@@ -93,6 +93,7 @@ class MemoryStorage:
             for entry in write.entries:
                 self.has_deletions |= entry.needs_deletions
                 self.has_format_4 |= entry.has_format_4
+                self.has_format_5 |= entry.has_format_5
         self._unsynced.append(undo)
 
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:

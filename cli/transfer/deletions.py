@@ -16,7 +16,7 @@ from allsource.cli.output import note
 from allsource.cli.records import Place
 from allsource.cli.transfer.destination import Destination, Head, StreamMismatch, at_line
 from allsource.client import AccessDenied, InvalidRequest, WrongExpectedVersion
-from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, merged
+from allsource.storage.model.deletions import Deletion, DeletionState, Ranges, erasures, merged
 from allsource.storage.model.errors import UpgradeRequired
 
 _EVENT = struct.Struct(">Q16s")
@@ -194,13 +194,13 @@ class Removing:
         return self._undelete and not state.forever
 
     async def _erasure(self, stream: str, head: Head, versions: Ranges) -> list[Deletion]:
-        """The command to erase these versions, unless they are erased. An event that was imported without
-        data needs it too: snapshots and notices go by the record."""
-        command = Deletion("erase", stream, versions=versions)
+        """The commands to erase these versions, unless they are erased. An event that was imported without
+        data needs them too: snapshots and notices go by the record."""
+        commands = list(erasures(stream, versions))
         if head.erased < sum(high - low + 1 for low, high in versions):
-            return [command]
+            return commands
         for low, high in versions:
             async for event in self._destination.events(stream, low, high):
                 if not event.erased:
-                    return [command]
+                    return commands
         return []

@@ -106,7 +106,8 @@ class DeletionLine(msgspec.Struct, forbid_unknown_fields=True):
 
     @classmethod
     def of(cls, stream: str, state: DeletionState, timestamp_us: int) -> DeletionLine:
-        return cls(DeletedVersions(*msgspec.structs.astuple(state), stream=stream), rfc3339(timestamp_us))
+        fields = state.first_version, state.deleted_at, state.forever, state.erased
+        return cls(DeletedVersions(*fields, stream=stream), rfc3339(timestamp_us))
 
 
 class TimerFields(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):

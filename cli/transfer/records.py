@@ -58,4 +58,22 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
                         event.version, event.timestamp_us, command.stream, state, event.position, may_cancel
                     )
                 )
-    return DeletionRecords(records[::-1], newest)
+    return DeletionRecords(_with_archives(records[::-1]), newest)
+
+
+def _with_archives(records: list[DeletionRecord]) -> list[DeletionRecord]:
+    """The records, in which each stream's newest also lists the ranges that the others have archived. It
+    then replaces those that no truncation separates from it."""
+    archived: dict[str, list[tuple[int, int]]] = {}
+    for record in records:
+        if record.state.archived:
+            archived.setdefault(record.stream, []).extend(record.state.archived)
+    newest = {record.stream: record for record in records if record.stream in archived}
+    kept = []
+    for record in records:
+        last = newest.get(record.stream)
+        if record is last:
+            kept.append(record._replace(state=record.state.with_erased(archived[record.stream])))
+        elif last is None or not last.may_cancel or record.state.first_version < last.state.first_version:
+            kept.append(record)
+    return kept

@@ -161,6 +161,9 @@ class ClusterView(Status, frozen=True, kw_only=True):
     has_format_4: Annotated[bool, Meta(description="Whether this node's store has had log format 4.")] = (
         False
     )
+    has_format_5: Annotated[bool, Meta(description="Whether this node's store has had log format 5.")] = (
+        False
+    )
     stored_bytes: _Count = 0
     nodes: tuple[NodeView, ...]
     partitions: tuple[PartitionView, ...]

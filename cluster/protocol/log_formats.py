@@ -1,8 +1,9 @@
 """Tells peers which log format each member can read.
 
 Deletion records, rewritten entries and gaps have log format 3, which release 0.2 cannot read. Labels
-have format 4, which 0.3 cannot read either. In a handshake, each peer sends what it knows about every
-member, so that a node also learns about members that are down. A peer that sends nothing reads format 2.
+have format 4, which 0.3 cannot read either, and archived erasures have format 5. In a handshake, each peer
+sends what it knows about every member, so that a node also learns about members that are down. A peer that
+sends nothing reads format 2.
 `node.bootstrap.member_formats` stores the reports.
 """
 

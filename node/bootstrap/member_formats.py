@@ -1,7 +1,8 @@
 """Keeps records away from members that cannot read their log format.
 
 Until a store has deletions, a node of release 0.2 may be a member, and blocks all deletion. From then on,
-such a node is refused instead. Labels do the same with release 0.3. What each member could read at its
+such a node is refused instead. Labels do the same with release 0.3, and archived erasures with
+0.4. What each member could read at its
 newest known start is stored, so a member that is down blocks nothing if it was upgraded before it stopped.
 
 The log format also identifies the releases that allow only 15 members and know no `processes`, so a
@@ -28,13 +29,25 @@ from allsource.node.replica.exit import ending_on_failure
 from allsource.node.requests.internal import PendingResult
 from allsource.node.requests.routing.forwarding import Peers
 from allsource.storage.interface import Storage
-from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS
+from allsource.storage.model.deletions import RANGES_MAX
+from allsource.storage.model.entry import (
+    FORMAT,
+    FORMAT_WITH_ARCHIVES,
+    FORMAT_WITH_DELETIONS,
+    FORMAT_WITH_LABELS,
+)
 from allsource.storage.model.errors import Unavailable, UpgradeRequired
 
 ASK_TIMEOUT_MS = 1_000
 OLD_NODES_MAX = 15
 """The most members that releases 0.2 and 0.3 allow."""
 _KEY = "log_formats"
+_FEATURES = {
+    "has_deletions": FORMAT_WITH_DELETIONS,
+    "has_format_4": FORMAT_WITH_LABELS,
+    "has_format_5": FORMAT_WITH_ARCHIVES,
+}
+"""The log format for each flag of a store, and of a node's status."""
 
 
 class MemberFormats:
@@ -56,6 +69,11 @@ class MemberFormats:
     def format_4_refusal(self, feature: str) -> UpgradeRequired | None:
         """Why this node must not accept an append with a feature of log format 4 now, or None if it may."""
         return self._refusal(FORMAT_WITH_LABELS, f"an append with {feature}", "written")
+
+    def archive_refusal(self) -> UpgradeRequired | None:
+        """Why this node must not write a record of log format 5 now, or None if it may."""
+        what = f"a stream with more than {RANGES_MAX} separate ranges of erased versions"
+        return self._refusal(FORMAT_WITH_ARCHIVES, what, "removed")
 
     def ordering_refusal(self) -> UpgradeRequired | None:
         """Why no ordered read may be served now, or None if it may. A member of an earlier release ignores
@@ -88,7 +106,7 @@ class MemberFormats:
         )
 
     def _stored_format(self) -> int:
-        return _format_with(deletions=self._store.has_deletions, labels=self._store.has_format_4)
+        return _format_with(lambda feature: getattr(self._store, feature))
 
     def format_of(self, node: str) -> int | None:
         """The newest log format that a member read at its last known start, or None if that is unknown."""
@@ -175,20 +193,18 @@ class MemberFormats:
             peers.request(peer, DescribeCluster(), ASK_TIMEOUT_MS, pending.reply)
             view = await pending.future
             status = view.value if isinstance(view, ClusterView) else {}
-            return _format_with(
-                deletions=status.get("has_deletions") is True, labels=status.get("has_format_4") is True
-            )
+            return _format_with(status.get)
 
         needed = self._stored_format()
-        if needed <= log_format < FORMAT_WITH_LABELS:
+        if needed <= log_format < FORMAT_WITH_ARCHIVES:
             others = [peer for peer in self._bootstrap.addresses if peer != self._me.node_id]
             needed = max(await asyncio.gather(*map(stored_format, others)), default=needed)
         if reason := self._exclusion(node, log_format, needed):
             raise UpgradeRequired(reason, nodes=[node])
 
 
-def _format_with(*, deletions: bool, labels: bool) -> int:
-    return FORMAT_WITH_LABELS if labels else FORMAT_WITH_DELETIONS if deletions else FORMAT
+def _format_with(has: Callable[[str], object]) -> int:
+    return max((form for feature, form in _FEATURES.items() if has(feature) is True), default=FORMAT)
 
 
 def _own_report(start: Start, reports: Reports) -> FormatReport:
@@ -199,5 +215,7 @@ def _too_old(node: str, needed: int) -> str:
     records = "deletion records, and this cluster has deleted events"
     if needed == FORMAT_WITH_LABELS:
         records = "log format 4, and this cluster has stored labels or timers"
+    elif needed == FORMAT_WITH_ARCHIVES:
+        records = "log format 5, and this cluster has a stream with many erased ranges"
     advice = f"upgrade allsource on {node} and start it again"
     return f"node {node} runs a version that cannot read {records}; {advice}"

@@ -27,7 +27,7 @@ from allsource.cluster.sockets.http import connector, first_result, why_no_respo
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
 from allsource.storage.concurrency.event_loop import keep_running
-from allsource.storage.model.entry import FORMAT_WITH_LABELS
+from allsource.storage.model.entry import FORMAT_WITH_ARCHIVES
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
@@ -51,7 +51,7 @@ class Joining:
         *,
         on_admitted: Callable[[ClusterMap], None],
         certificates: NodeCertificates | None = None,
-        log_format: int = FORMAT_WITH_LABELS,
+        log_format: int = FORMAT_WITH_ARCHIVES,
     ) -> None:
         """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body.
         `on_admitted` receives the cluster map once this node has been added. `log_format` is the newest

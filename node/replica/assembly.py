@@ -122,6 +122,8 @@ class ReplicaContext(NamedTuple):
     """Why no record of log format 3 may be written now (`MemberFormats.deletion_refusal`)."""
     format_4_refusal: Callable[[str], AllsourceError | None] = lambda feature: None
     """The same for a feature of log format 4 (`MemberFormats.format_4_refusal`)."""
+    archive_refusal: Callable[[], AllsourceError | None] = lambda: None
+    """The same for log format 5."""
     ordering_refusal: Callable[[], AllsourceError | None] = lambda: None
     """Why no ordered read may be served now (`MemberFormats.ordering_refusal`)."""
     growth_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None
@@ -382,6 +384,7 @@ def _build_requests(
         on_fault=faults.met,
         control=settings.partitions,
         tag_bytes_of=context.tag_bytes_of,
+        archive_refusal=context.archive_refusal,
         deduplication_window_us=settings.scavenge.deduplication_window_ms * 1000,
     )
     reads = Reads(

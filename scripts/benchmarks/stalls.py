@@ -66,6 +66,11 @@ def event_requests(client: Client, limits: Limits) -> Iterator[Request]:
     yield "read a tag", partial(client.read_tag, "a", limit=most)
     yield "list streams", partial(client.list_streams, limit=None)
     yield "erase most ranges", partial(client.erase, "long", range(1, 2 * RANGES_MAX, 2))
+    yield (
+        "erase and archive them",
+        partial(client.erase, "long", range(most, 2 * RANGES_MAX, -2)[:RANGES_MAX]),
+    )
+    yield "erase after the archive", partial(client.erase, "long", [2])
     yield "read the erased stream", partial(client.read_stream, "long", limit=most)
     yield "delete the stream", partial(client.delete, "long")
 

@@ -9,8 +9,7 @@
     its condition       `fail_if`
     uuid and metadata   the metadata keys of these names (from version 10 on)
 
-One stream for all events would limit how many of them can be erased (`deletions.RANGES_MAX`). The `uuid`
-is not the event's id, because the library may append the same one again.
+The `uuid` is not the event's id, because the library may append the same one again.
 """
 
 from __future__ import annotations

@@ -113,6 +113,7 @@ def marked(source: Format, incarnation: int) -> Format:
         mark,
         has_deletions=source.has_deletions,
         has_format_4=source.has_format_4,
+        has_format_5=source.has_format_5,
     )
 
 

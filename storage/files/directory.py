@@ -111,12 +111,15 @@ class DataDirectory:
         (self.path / _DAMAGED).unlink(missing_ok=True)
         fsync_directory(self.path)
 
-    def raise_format(self, *, has_deletions: bool = False, has_format_4: bool = False) -> None:
-        """Durably raise the format, before the first record of log format 3 or 4 is written."""
+    def raise_format(
+        self, *, has_deletions: bool = False, has_format_4: bool = False, has_format_5: bool = False
+    ) -> None:
+        """Durably raise the format, before the first record of log format 3, 4 or 5 is written."""
         raised = replace(
             self.format,
             has_deletions=has_deletions or self.format.has_deletions,
             has_format_4=has_format_4 or self.format.has_format_4,
+            has_format_5=has_format_5 or self.format.has_format_5,
         )
         with explained(self.path, "write to"):
             write_format(self.path, raised)

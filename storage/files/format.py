@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
+from typing import Any
 
 from allsource.storage.files.durable import explained, fsync_directory, write_durably
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, FormatTooNew
@@ -20,9 +21,18 @@ _WITH_DELETIONS = 2
 """Added to the first two once the store holds a record of log format 3."""
 _WITH_LABELS = 4
 """Likewise for log format 4."""
+_WITH_ARCHIVES = 8
+"""Likewise for log format 5."""
 _SWITCHING = 100
 """Higher than any release reads, so that none opens a database whose files are being replaced."""
-FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _CHECKPOINT + _WITH_DELETIONS + _WITH_LABELS
+_BEFORE_ARCHIVES = _CHECKPOINT + _WITH_DELETIONS + _WITH_LABELS
+FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _BEFORE_ARCHIVES + _WITH_ARCHIVES
+_FEATURES = (
+    ("has_format_5", _WITH_ARCHIVES, _BEFORE_ARCHIVES),
+    ("has_format_4", _WITH_LABELS, _CHECKPOINT + _WITH_DELETIONS),
+    ("has_deletions", _WITH_DELETIONS, _CHECKPOINT),
+)
+"""Newest first: a field of `Format`, what it adds, and the highest number without it and the newer ones."""
 _MAGIC = "allsource"
 FORMAT, FORMAT_NEW = "FORMAT", "FORMAT.new"
 MIGRATED = "MIGRATED"
@@ -70,6 +80,8 @@ class Format:
     """Also part of the `format` field, so that older releases refuse the store."""
     has_format_4: bool = False
     """Likewise."""
+    has_format_5: bool = False
+    """Likewise."""
 
     @property
     def source(self) -> str:
@@ -81,10 +93,7 @@ class Format:
     def encode(self) -> bytes:
         """FORMAT's content. Log format 1 is never written: a store is migrated before it is changed."""
         value = {**asdict(self), "format": _PLAIN if self.checkpoint is None else _CHECKPOINT}
-        if value.pop("has_deletions"):
-            value["format"] += _WITH_DELETIONS
-        if value.pop("has_format_4"):
-            value["format"] += _WITH_LABELS
+        value["format"] += sum(added for field, added, _ in _FEATURES if value.pop(field))
         if value.pop("layout") is Layout.SWITCHING:
             value["format"] = _SWITCHING
         if self.checkpoint is None:
@@ -114,12 +123,10 @@ def read_format(directory: Path) -> Format | None:
             found=version,
             supported=FORMAT_VERSION,
         )
-    has_format_4 = _CHECKPOINT + _WITH_DELETIONS < version <= FORMAT_VERSION
-    if has_format_4:
-        version -= _WITH_LABELS
-    has_deletions = _CHECKPOINT < version <= FORMAT_VERSION
-    if has_deletions:
-        version -= _WITH_DELETIONS
+    features: dict[str, Any] = {}
+    for field, added, highest_without in _FEATURES:
+        features[field] = highest_without < version <= FORMAT_VERSION
+        version -= added * features[field]
     layout = Layout.SWITCHING if version == _SWITCHING else Layout.CURRENT
     if version in (_PLAIN_1, _CHECKPOINT_1):
         layout = Layout.FORMAT_1
@@ -128,7 +135,7 @@ def read_format(directory: Path) -> Format | None:
             value["checkpoint"] = CheckpointMark(**value["checkpoint"])
         elif "checkpoint" in value:
             raise TypeError(f"format {version} has no checkpoints")
-        return Format(**value, layout=layout, has_deletions=has_deletions, has_format_4=has_format_4)
+        return Format(**value, layout=layout, **features)
     except (TypeError, KeyError) as error:
         raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error
 

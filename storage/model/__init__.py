@@ -22,6 +22,7 @@ Modules
     timed_append   what an append does to timers
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
+    erasure_archive the erased versions that no longer fit into a deletion record
     notices        `Notice`: a deletion record as a subscriber sees it
     scavenge       rewrites a log without its deleted data
     retention      retention policies, their JSON form and their stream

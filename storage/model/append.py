@@ -63,7 +63,7 @@ from allsource.storage.model.deletions import (
     DeletionState,
     applied,
     command_in,
-    mark_name,
+    record_marks,
     record_of,
 )
 from allsource.storage.model.entry import (
@@ -721,7 +721,8 @@ def deletion_record(
     stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
     number = log.head(records)[0] + 1
     part = Part(records, number, 1, event_id, 0, (event_type,), chunk_heads(stored))
-    return NewAppend(Append((part,), (Mark(mark_name(command.stream), number, 0),)), (stored[0].data,))
+    marks = record_marks(command.stream, number, state, log.mark)
+    return NewAppend(Append((part,), marks), (stored[0].data,))
 
 
 def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend]:

@@ -6,7 +6,8 @@ subscriber can receive it as a notice.
 
 * The event's data is the `Deletion` command, as the caller sent it.
 * The event's metadata is the stream's resulting `DeletionState`, which the leader adds. The state is
-  cumulative, so the newest record of a stream supersedes all earlier ones.
+  cumulative, so the newest record of a stream supersedes all earlier ones, except for what those have
+  archived (`erasure_archive`).
 * The same append moves the mark `mark_name(stream)`. The index of marks then finds a stream's newest record
   as of any log index (`state_at`).
 
@@ -19,17 +20,20 @@ Readers apply the state to whatever the log still holds. `scavenge` removes the 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache, partial
 from hashlib import sha256
 from operator import itemgetter
 from typing import Annotated, Literal, Protocol
 
 import msgspec
 
+from allsource.storage.model import erasure_archive
 from allsource.storage.model.answers import Removals, StreamInfo, with_removals
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value, flag, whole_number
 from allsource.storage.model.chunks import PLAIN, ZSTD, Chunk, pack_chunks, unpack_chunk
-from allsource.storage.model.entry import Entry
+from allsource.storage.model.entry import Entry, Mark
+from allsource.storage.model.erasure_archive import BLOCK_VERSIONS, BLOCKS_MAX, Bitmaps, block_count, masks
 from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, StreamDeleted, TooLarge
 from allsource.storage.model.events import JSON
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
@@ -46,13 +50,16 @@ from allsource.storage.model.partition import (
 from allsource.storage.model.recent import Recent
 
 RANGES_MAX = 1000
-"""The most ranges of consecutive erased versions that a stream can have."""
+"""The most ranges of consecutive versions in one command. A state with more archives some."""
+_STATE_RANGES_MAX = 10 * RANGES_MAX
+"""Bounds the size of a record. Only ranges that are too long to be archived can reach it."""
 COMMAND_BYTES_MAX = 64 << 10
 TYPES = {"truncate": "$StreamTruncated", "delete": "$StreamDeleted", "erase": "$EventsErased"}
 """The event type of each operation's record."""
 SKIP_MAX = 10**18
 """The highest version to which a stream can skip. It leaves room below `entry.NUMBERS_END`."""
 _CACHED_STATES = 2048
+_CACHED_BLOCKS = 64
 
 _Version = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
 Ranges = tuple[tuple[_Version, _Version], ...]
@@ -102,7 +109,29 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     """The version at which the whole stream was last deleted, or 0. A later append reopens the stream."""
     forever: bool = False
     erased: Ranges = ()
-    """The erased versions from `first_version` on: ascending, and neither overlapping nor adjacent."""
+    """The erased versions from `first_version` on: ascending, and neither overlapping nor adjacent. What
+    earlier records have archived is missing."""
+    archived: Ranges = ()
+    """Those of the `erased` ranges that this record archives."""
+    archived_before: int = 0
+    """How many versions earlier records have archived. It counts a version again if it is erased again."""
+
+    @property
+    def removals(self) -> Removals:
+        """The summary of the state."""
+        summary = Removals.of(self.first_version, self.deleted_at, self.erased)
+        return summary._replace(erased=min(NUMBER_MAX, summary.erased + self.archived_before))
+
+    def with_archive(self, bitmaps: Bitmaps) -> DeletionState:
+        """The state whose `blanks` and `blanks_all` also know the archived versions."""
+        if not self.archived_before:
+            return self
+        return _WithArchive(*msgspec.structs.astuple(self), bitmaps=lru_cache(_CACHED_BLOCKS)(bitmaps))
+
+    def with_erased(self, earlier: Iterable[tuple[int, int]]) -> DeletionState:
+        """The state without an archive, given the ranges that earlier records have archived."""
+        erased = _from_version(merged([*self.erased, *earlier]), self.first_version)
+        return DeletionState(self.first_version, self.deleted_at, self.forever, erased)
 
     def encode(self) -> bytes:
         """The state as JSON."""
@@ -122,7 +151,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def described(self, info: StreamInfo) -> StreamInfo:
         """The stream's metadata with its first version and its removals."""
-        return with_removals(info, Removals.of(self.first_version, self.deleted_at, self.erased))
+        return with_removals(info, self.removals)
 
     def blanks(self, first: int, last: int) -> bool:
         """Whether any version from `first` to `last` is deleted or erased."""
@@ -134,7 +163,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     def blanks_all(self, first: int, last: int) -> bool:
         """Whether every version from `first` to `last` is deleted or erased."""
         first = max(first, self.first_version)
-        return first > last or any(low <= first and last <= high for low, high in self.erased)
+        at = bisect_left(self.erased, last, key=itemgetter(1))
+        return first > last or (at < len(self.erased) and self.erased[at][0] <= first)
 
     def blanked(self, chunk: Chunk, first_version: int) -> Chunk:
         """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
@@ -150,6 +180,24 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
             return chunk
         (packed,) = pack_chunks(events, compress=chunk.codec == ZSTD)
         return packed
+
+
+class _WithArchive(DeletionState, frozen=True, kw_only=True):
+    """A state for readers. It is never stored."""
+
+    bitmaps: Bitmaps
+
+    def blanks(self, first: int, last: int) -> bool:
+        if DeletionState.blanks(self, first, last):
+            return True
+        if first == last:  # the common case
+            return bool(self.bitmaps(first // BLOCK_VERSIONS) >> first % BLOCK_VERSIONS & 1)
+        return any(self.bitmaps(block) & mask for block, mask in masks(first, last))
+
+    def blanks_all(self, first: int, last: int) -> bool:
+        return DeletionState.blanks_all(self, first, last) or all(
+            self.blanks(version, version) for version in range(max(first, self.first_version), last + 1)
+        )
 
 
 def listed(
@@ -203,8 +251,25 @@ def erasure(stream: str, versions: object = None, expected_version: Expectation 
         if not ranges:
             raise InvalidRequest("versions is empty; omit it to erase all events of the stream")
     if len(ranges) > RANGES_MAX:
-        raise _too_many_ranges(len(ranges))
+        raise TooLarge(
+            f"one call can erase at most {RANGES_MAX} separate ranges of versions; split it",
+            limit=RANGES_MAX,
+            actual=len(ranges),
+        )
     return Deletion("erase", _deletable(stream), parse_expected(expected_version), versions=ranges)
+
+
+def erasures(stream: str, ranges: Ranges) -> Iterator[Deletion]:
+    """The commands to erase any number of ranges. If it takes several, each adds no more than its record
+    can archive."""
+    start = blocks = 0
+    for at, (low, high) in enumerate(ranges if len(ranges) > RANGES_MAX else ()):
+        blocks += block_count(low, high)
+        if at > start and (blocks > BLOCKS_MAX or at - start == RANGES_MAX):
+            yield Deletion("erase", _deletable(stream), versions=ranges[start:at])
+            start, blocks = at, block_count(low, high)
+    if ranges:
+        yield Deletion("erase", _deletable(stream), versions=ranges[start:])
 
 
 def timer_erasure(stream: str, labels: tuple[str, ...]) -> Deletion:
@@ -222,9 +287,9 @@ def _deletable(stream: str) -> str:
 
 def _too_many_ranges(actual: int) -> TooLarge:
     return TooLarge(
-        f"a stream can have at most {RANGES_MAX} separate ranges of erased versions; erase the versions"
-        " between some of them too, or truncate the stream",
-        limit=RANGES_MAX,
+        f"a stream can have at most {_STATE_RANGES_MAX} long ranges of erased versions; erase fewer"
+        " ranges in each call, or truncate the stream",
+        limit=_STATE_RANGES_MAX,
         actual=actual,
     )
 
@@ -255,7 +320,8 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
 def applied(command: Deletion, state: DeletionState, version: int) -> DeletionState | InvalidRequest:
     """The state after a command, for a stream whose newest version is `version`, or why it cannot apply."""
     first, deleted_at, forever, erased = state.first_version, state.deleted_at, state.forever, state.erased
-    version = max(version, command.skip_to)
+    archived, version = set(state.archived), max(version, command.skip_to)
+    erased = tuple(each for each in erased if each not in archived)
     if command.operation == "delete":
         first, deleted_at, forever = version + 1, version, forever or command.forever
     elif command.operation == "truncate":
@@ -266,10 +332,23 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         erased = merged([*erased, *(command.versions or [(1, version)])])
         if erased[-1][1] > version:
             return _beyond_the_end(command.stream, f"erase version {erased[-1][1]}", version)
-    erased = tuple((max(low, first), high) for low, high in erased if high >= first)
-    if len(erased) > RANGES_MAX:
+    erased = _from_version(erased, first)
+    if len(erased) > _STATE_RANGES_MAX:
         return _too_many_ranges(len(erased))
-    return DeletionState(first, deleted_at, forever, erased)
+    count = state.archived_before + sum(high - low + 1 for low, high in archived)
+    archives = command.operation == "erase" and len(erased) > RANGES_MAX
+    return DeletionState(
+        first,
+        deleted_at,
+        forever,
+        erased,
+        erasure_archive.chosen(erased) if archives else (),
+        count if first <= version else 0,
+    )
+
+
+def _from_version(ranges: Ranges, first: int) -> Ranges:
+    return tuple((max(low, first), high) for low, high in ranges if high >= first)
 
 
 def _beyond_the_end(stream: str, action: str, version: int) -> InvalidRequest:
@@ -297,7 +376,32 @@ def merged(ranges: Iterable[tuple[int, int]]) -> Ranges:
 def mark_name(stream: str) -> str:
     """The mark that points to a stream's newest deletion record. A digest keeps it within the length limit
     of names."""
-    return DELETION_MARKS + sha256(stream.encode()).hexdigest()[:32]
+    return DELETION_MARKS + _digest(stream)
+
+
+def _digest(stream: str) -> str:
+    return sha256(stream.encode()).hexdigest()[:32]
+
+
+MarkLookup = Callable[[str], Mark | MarkAt | None]
+"""Returns a partition's mark of a name."""
+
+
+def bitmaps_of(stream: str, mark: MarkLookup) -> Bitmaps:
+    """The lookup in a stream's archive."""
+    digest = _digest(stream)
+
+    def bitmap(block: int) -> int:
+        found = mark(erasure_archive.block_mark(digest, block))
+        return 0 if found is None else found.position
+
+    return bitmap
+
+
+def record_marks(stream: str, number: int, state: DeletionState, mark: MarkLookup) -> tuple[Mark, ...]:
+    """The marks that a stream's record moves. `number` is its version in the deletion stream."""
+    blocks = erasure_archive.block_marks(_digest(stream), state.archived, bitmaps_of(stream, mark), number)
+    return Mark(mark_name(stream), number, 0), *blocks
 
 
 def record_of(data: bytes, metadata: bytes) -> tuple[Deletion, DeletionState]:
@@ -339,7 +443,10 @@ def state_at(
     if mark is None:
         return INTACT, 0
     (entry,) = store.entries_at(partition, [mark.index])
-    return record_in(entry.content(mark.ordinal)[0][0])[1], mark.index
+    state = record_in(entry.content(mark.ordinal)[0][0])[1]
+    if state.archived_before:
+        state = state.with_archive(bitmaps_of(stream, partial(store.mark, partition, index_max=mark.index)))
+    return state, mark.index
 
 
 def head_of(store: DeletionLookup, partition: int, stream: str) -> tuple[int, int]:

@@ -4,9 +4,10 @@ A record is a fixed header, the heads, and the chunks, big-endian::
 
     crc32          u32   of everything after it up to the end of the heads
     format         u8    2; 3 for a record that holds a deletion or that scavenging wrote; 4 with labels
-                         or timers
+                         or timers; 5 with archived erasures
     kind           u8    EVENTS, NOOP, CONFIG or GAP; others are rejected, not skipped
-    flags          u8    0, or 1 for a record of format 4 that would have format 3 without its labels
+    flags          u8    0, or 1 for a record of format 4 that would have format 3 without its labels;
+                         1 in format 5
     partition      u16
     term           u64
     index          u64   from 1; for a GAP, the last index that it stands for
@@ -39,6 +40,9 @@ committed entries of one term that hold nothing any more.
 
 Format 4 adds labels and timer records (`timer_records`), and only a record with either has it. A hollow
 part has no labels. Timer records need scavenging, so they count as deletions do for the flag.
+
+Format 5 has the layout of format 4. It marks a record that archives erased versions (`erasure_archive`),
+which an earlier release would serve again.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
 leader. A follower decodes the heads, which its indexes need, never the events.
@@ -75,6 +79,7 @@ from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
 from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, stamped
 from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import (
+    ARCHIVE_MARKS,
     DELETION_MARKS,
     STREAM_ID_BYTES_MAX,
     SYSTEM_PREFIX,
@@ -94,7 +99,9 @@ FORMAT = 2
 FORMAT_WITH_DELETIONS = 3
 """Only the records that need it have this format, so older releases can read a log without deletions."""
 FORMAT_WITH_LABELS = 4
-"""The newest format. Here too, only the records that need it have it."""
+"""Here too, only the records that need it have it."""
+FORMAT_WITH_ARCHIVES = 5
+"""The newest format."""
 _WITH_DELETIONS = 1
 """The only flag."""
 GAP_POSITIONS_MAX = (1 << 32) - 1
@@ -309,8 +316,13 @@ class Entry(NativeStruct, eq=False, gc=False):
 
     @property
     def has_format_4(self) -> bool:
-        """Whether it has labels or timer records, so that only a version with format 4 can read it."""
-        return self.record[_FORMAT_AT] == FORMAT_WITH_LABELS
+        """Whether it may have labels or timer records, so that no version before format 4 can read it."""
+        return self.record[_FORMAT_AT] >= FORMAT_WITH_LABELS
+
+    @property
+    def has_format_5(self) -> bool:
+        """Whether it archives erased versions, so that only a version with format 5 can read it."""
+        return self.record[_FORMAT_AT] == FORMAT_WITH_ARCHIVES
 
     @property
     def next_position(self) -> int:
@@ -457,7 +469,9 @@ def make_entry(
                 elif _is_deletion(new.append.marks[0]):
                     form = FORMAT_WITH_DELETIONS
             chunks += new.data
-    if has_format_4:
+    if form == FORMAT_WITH_DELETIONS and any(archives(append.marks) for append in heads):
+        form, flags = FORMAT_WITH_ARCHIVES, _WITH_DELETIONS
+    elif has_format_4:
         form, flags = FORMAT_WITH_LABELS, _WITH_DELETIONS if form == FORMAT_WITH_DELETIONS else 0
     size = len(payload)
     body = _BODY.pack(form, kind, flags, partition, term, index, first_position, count, timestamp_us, size)
@@ -472,6 +486,11 @@ def _needs_deletions(record: bytes) -> bool:
 
 def _is_deletion(mark: Any) -> bool:
     return bool(mark.name[: len(DELETION_MARKS)] == DELETION_MARKS)
+
+
+def archives(marks: Sequence[Any]) -> bool:
+    """Whether an append with these marks archives erased versions."""
+    return len(marks) > 1 and bool(marks[1].name[: len(ARCHIVE_MARKS)] == ARCHIVE_MARKS)
 
 
 def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
@@ -514,6 +533,7 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
         (form != FORMAT or flags or kind not in _KINDS)
         and (form != FORMAT_WITH_DELETIONS or flags or kind not in (EVENTS, GAP))
         and (form != FORMAT_WITH_LABELS or flags > _WITH_DELETIONS or kind != EVENTS)
+        and (form != FORMAT_WITH_ARCHIVES or flags != _WITH_DELETIONS or kind != EVENTS)
     ):
         raise Corrupt(
             f"log record {partition}/{index}: unknown format {form}, kind {kind} or flags {flags}; "
@@ -548,14 +568,16 @@ def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
         return (), f"it claims more than {APPENDS_MAX} appends"
     try:
         if record[_FORMAT_AT] == FORMAT_WITH_LABELS:
-            return _appends_with_labels(heads)
+            return _appends_with_labels(heads, False)
+        if record[_FORMAT_AT] == FORMAT_WITH_ARCHIVES:
+            return _appends_with_labels(heads, True)
         return _decode_appends(heads), ""
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         return (), f"unreadable heads: {error}"
 
 
-def _appends_with_labels(heads: bytes) -> tuple[tuple[Append, ...], str]:
-    """`_appends_of` for format 4. A part without labels becomes a `Part`, and is packed as one again."""
+def _appends_with_labels(heads: bytes, is_format_5: bool) -> tuple[tuple[Append, ...], str]:
+    """`_appends_of` from format 4 on. A part without labels becomes a `Part`, and is packed as one."""
     appends: list[Append] = []
     has_format_4 = False
     for append in _decode_with_labels(heads):
@@ -571,7 +593,9 @@ def _appends_with_labels(heads: bytes) -> tuple[tuple[Append, ...], str]:
                 return (), "a timer record has no mark"
             has_format_4 = True
         appends.append(append_with(tuple(parts), append.marks, append.timers))
-    return tuple(appends), "" if has_format_4 else "it has format 4, but no labels or timers"
+    if is_format_5 and not any(archives(each.marks) for each in appends):
+        return (), "it has format 5, but archives nothing"
+    return tuple(appends), "" if has_format_4 or is_format_5 else "it has format 4, but no labels or timers"
 
 
 def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:

@@ -18,7 +18,8 @@ class Notice:
     """A truncation, deletion or erasure, as a subscription with `notices=True` reports it.
 
     It describes everything that was removed from the stream so far, so applying it twice is harmless, and
-    the newest notice of a stream replaces all earlier ones.
+    the newest notice of a stream replaces all earlier ones. The exception is a stream that has had more
+    than 1,000 separate ranges of erased versions: `erased` then omits some that earlier notices list.
     """
 
     operation: Literal["truncate", "delete", "erase"]

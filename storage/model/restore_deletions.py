@@ -23,8 +23,10 @@ from allsource.storage.model.deletions import (
     DeletionState,
     Ranges,
     applied,
-    mark_name,
+    bitmaps_of,
+    erasures,
     record_in,
+    record_marks,
 )
 from allsource.storage.model.entry import (
     GAP,
@@ -34,6 +36,7 @@ from allsource.storage.model.entry import (
     Mark,
     NewAppend,
     Part,
+    archives,
     chunk_heads,
     is_filler,
 )
@@ -76,6 +79,10 @@ class LaterDeletions:
         self._undelete = undelete
         self._records = deletions_stream(partition, partitions)
         self._record_count = 0
+        self._archived: dict[str, list[tuple[int, int]]] = {}
+        """By stream, the ranges that records after the point have archived."""
+        self._blocks: dict[str, Mark] = {}
+        """The marks of the restored log's archives, by name."""
         self._streams: dict[str, _RestoredStream] = {}
         self._next_versions: dict[str, int] = {}
         """By stream, the first version that the backup holds after the point."""
@@ -92,6 +99,7 @@ class LaterDeletions:
             if part.stream == self._records and part.chunks:
                 command, state = record_in(entry.chunks(located)[0])
                 self.states[command.stream] = state
+                self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= (
                     command.operation == "truncate" and command.before > 1
                 )  # not of timers
@@ -103,6 +111,8 @@ class LaterDeletions:
         """Take the next entry of the restored log."""
         if entry.kind == GAP and entry.count:
             self._hole_position = entry.first_position
+        for append in entry.appends if entry.has_format_5 else ():
+            self._blocks.update((mark.name, mark) for mark in append.marks if archives(append.marks))
         for located in entry.located_parts():
             part = located.part
             if is_filler(part):
@@ -137,7 +147,8 @@ class LaterDeletions:
 
     def _missing_in(self, name: str) -> Missing:
         stream, later, version = self._streams[name], self.states[name], self._last_version(name)
-        state = stream.state
+        state = stream.state.with_archive(bitmaps_of(name, self._blocks.get))
+        later = later.with_erased(self._archived[name])
         first = version + 1 if version > stream.version else max(state.first_version, stream.first_stored)
         if self._undelete:
             erased = _ranges(
@@ -151,11 +162,7 @@ class LaterDeletions:
         return Missing(
             name,
             (state.first_version, first - 1) if first > state.first_version else None,
-            tuple(
-                (low, high)
-                for low, high in clipped
-                if low <= high and not any(a <= low and high <= b for a, b in state.erased)
-            ),
+            tuple((low, high) for low, high in clipped if not state.blanks_all(low, high)),
         )
 
     def _last_version(self, name: str) -> int:
@@ -167,7 +174,7 @@ class LaterDeletions:
 
     def appends(self, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
         """The appends that record what is missing, to follow the restored log."""
-        number, tag_numbers = self._record_count, dict(self._numbers)
+        number, tag_numbers, blocks = self._record_count, dict(self._numbers), dict(self._blocks)
         for name, deleted, erased in self.missing():
             stream, version = self._streams[name], self._last_version(name)
             if version > stream.version:
@@ -177,20 +184,24 @@ class LaterDeletions:
                 hollow = Part(name, version, 1, next(event_ids), tag_number, (stream.last_type,), ())
                 yield NewAppend(Append((hollow,)), ())
             commands = [Deletion("truncate", name, before=deleted[1] + 1)] if deleted else []
-            commands += [Deletion("erase", name, versions=erased)] if erased else []
+            commands += erasures(name, erased)
             state = stream.state
             for command in commands:
                 outcome = applied(command, state, version)
                 if not isinstance(outcome, DeletionState):
                     raise outcome
                 state, number = outcome, number + 1
-                yield self._record(number, next(event_ids), command, state)
+                marks = record_marks(name, number, state, blocks.get)
+                blocks.update((mark.name, mark) for mark in marks[1:])
+                yield self._record(marks, next(event_ids), command, state)
 
-    def _record(self, number: int, event_id: bytes, command: Deletion, state: DeletionState) -> NewAppend:
-        kind = TYPES[command.operation]
+    def _record(
+        self, marks: tuple[Mark, ...], event_id: bytes, command: Deletion, state: DeletionState
+    ) -> NewAppend:
+        kind, number = TYPES[command.operation], marks[0].position
         chunks = pack_chunks([(event_id, kind, command.encode(), state.encode(), JSON)], compress=False)
         part = Part(self._records, number, 1, event_id, 0, (kind,), chunk_heads(chunks))
-        return NewAppend(Append((part,), (Mark(mark_name(command.stream), number, 0),)), (chunks[0].data,))
+        return NewAppend(Append((part,), marks), (chunks[0].data,))
 
 
 def _ranges(versions: list[int]) -> Ranges:

@@ -8,7 +8,8 @@ are four passes, each with its own cursor (`ScavengeProgress`):
    and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
    A part loses its labels once all its events are deleted or erased.
 2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
-   only occupy positions and have no index rows. The record that it superseded goes too. Two hollow parts of
+   only occupy positions and have no index rows. The record that it superseded goes too, unless that
+   archives erased versions (`erasure_archive`). Two hollow parts of
    a stream stay: the first carries its creation time, and the last deleted one may carry its newest version
    and its tag's newest number. So does its last one before each fork (`history`), which tells what the
    stream and its tag had reached there.
@@ -50,6 +51,7 @@ from allsource.storage.model.entry import (
     NewAppend,
     Part,
     append_with,
+    archives,
     chunk_heads,
     filler,
     is_filler,
@@ -59,12 +61,19 @@ from allsource.storage.model.entry import (
 )
 from allsource.storage.model.groups import sets_position
 from allsource.storage.model.log import PartitionState, StreamSlice, forks_in, progress_key
-from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, TIMER_MARKS, deletions_stream
+from allsource.storage.model.partition import (
+    ARCHIVE_MARKS,
+    DELETION_MARKS,
+    DELETIONS,
+    TIMER_MARKS,
+    deletions_stream,
+)
 from allsource.storage.model.retention_sizes import RetentionLog
 from allsource.storage.model.timer_records import COUNT_MARK, STREAM_MARKS, stream_mark, stream_mark_of
 
 STEP_BYTES = 32 << 10
 """The approximate memory of the entries that one step examines."""
+_UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS)
 _RECORDS_AT_ONCE = 32
 _SLICES_AT_ONCE = 256
 _INDEXES_MAX = 100_000
@@ -321,11 +330,11 @@ class Scavenge:
     def _append(
         self, entry: Entry, ordinal: int, append: Append, located: Sequence[LocatedPart]
     ) -> NewAppend:
-        is_claim = sets_position(append.marks)
+        stays = sets_position(append.marks) or archives(append.marks)
         marks = tuple(
             mark
             for mark in append.marks
-            if (is_claim and not mark.name.startswith(TIMER_MARKS))
+            if (stays and not mark.name.startswith(TIMER_MARKS))
             or not self._is_superseded(mark.name, entry.index, ordinal)
         )
         if append.timers and marks and marks[0].name.startswith(DELETION_MARKS):
@@ -388,7 +397,7 @@ def _moved_in(entry: Entry, *, timers: bool) -> list[str]:
     if timers:
         return [record.mark for append in entry.appends for record in append.timers]
     names = [mark.name for append in entry.appends for mark in append.marks]
-    return [name for name in names if not name.startswith(DELETION_MARKS) and not stream_mark_of(name)]
+    return [name for name in names if not name.startswith(_UNPRUNED) and not stream_mark_of(name)]
 
 
 def _leaves_no_timers(mark: Mark) -> bool:

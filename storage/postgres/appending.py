@@ -46,7 +46,7 @@ from allsource.storage.model.history import ORIGIN
 from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.pages import ReadTag
-from allsource.storage.model.partition import DELETIONS, tag_of
+from allsource.storage.model.partition import ARCHIVE_MARKS, DELETIONS, tag_of
 from allsource.storage.model.timed_append import timed_streams, with_timers
 from allsource.storage.model.timer_records import NOWHERE, StreamTimers
 from allsource.storage.model.times import time_of_append
@@ -295,7 +295,8 @@ class Appending:
                 (part, [Chunk(head.count, head.raw_size, head.codec, next(data)) for head in part.chunks])
                 for part in new.append.parts
             ],
-            new.append.marks,
+            # Erased rows are blanked at once, so no reader looks into an archive.
+            [mark for mark in new.append.marks if not mark.name.startswith(ARCHIVE_MARKS)],
             position,
             timestamp_us,
             expected=[part.expected if part.expected >= 0 else None for part in parts],

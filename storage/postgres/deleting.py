@@ -222,7 +222,8 @@ async def remember(connection: Any, change: Change, now_us: int) -> None:
     if first <= last:
         await connection.execute(_RENEW_PART, stream, first, change.partition, now_us)
     keep = _KEEP_PARTS_WITH_TYPES if await connection.fetchval(HAS_TYPES) else _KEEP_PARTS
-    await connection.execute(keep, stream, first, last, change.partition, change.before.position, now_us)
+    superseded = 0 if change.before.state.archived else change.before.position
+    await connection.execute(keep, stream, first, last, change.partition, superseded, now_us)
     if tag := tag_of(stream):
         await connection.execute(_KEEP_TAG, stream, last, TAG_MARKS + tag)
 

@@ -23,7 +23,7 @@ from importlib import resources
 from typing import Any
 from uuid import uuid4
 
-from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS
+from allsource.storage.model.entry import FORMAT, FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
 from allsource.storage.model.history import FOUNDED, Fork, Lineage, history_id
 from allsource.storage.model.identity import Identity
@@ -143,7 +143,7 @@ async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_ti
         await _revise(connection, target)
         await _stop_statistics(connection, target)
         await _prepare_for_labels(connection, target)
-        if log_format in (FORMAT_WITH_DELETIONS, STORED_FORMAT_MAX):
+        if log_format in (FORMAT_WITH_DELETIONS, FORMAT_WITH_LABELS + 1, STORED_FORMAT_MAX):
             await update_views(connection, target)
             await _keep_deleted_types(connection, target)
     if progress is not None:

@@ -191,9 +191,12 @@ class Projection:
     async def _delete(self, deletions: _Deletions, before: Sequence[deleting.Record]) -> None:
         changes, superseded = [], []
         for ((partition, stream), records), old in zip(deletions.items(), before, strict=True):
-            changes.append(deleting.Change(partition, stream, old, records[-1].state))
+            archived = [each for record in records[:-1] for each in record.state.archived]
+            changes.append(deleting.Change(partition, stream, old, records[-1].state.with_erased(archived)))
             superseded += [
-                (partition, record.position) for record in (old, *records[:-1]) if record.position
+                (partition, record.position)
+                for record in (old, *records[:-1])
+                if record.position and not record.state.archived
             ]
         await deleting.apply(self._connection, changes)
         await deleting.delete_at(self._connection, superseded)

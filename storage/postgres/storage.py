@@ -29,8 +29,8 @@ from typing import Any
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
 from allsource.storage.model.entry import (
+    FORMAT_WITH_ARCHIVES,
     FORMAT_WITH_DELETIONS,
-    FORMAT_WITH_LABELS,
     Entry,
     Part,
     Place,
@@ -138,7 +138,8 @@ class PostgresStorage:
         self.identity = session.identity
         self.has_deletions = session.has_deletions
         self.has_format_4 = session.has_format_4
-        self.log_format_max = FORMAT_WITH_LABELS if session.has_label_tables else FORMAT_WITH_DELETIONS
+        self.has_format_5 = session.has_format_5
+        self.log_format_max = FORMAT_WITH_ARCHIVES if session.has_label_tables else FORMAT_WITH_DELETIONS
         self._removals = int(self.has_deletions or session.has_dropped)
         """Counts the calls that removed data. An earlier process may have left some in the files."""
         self._log_purged = self._events_purged = 0
@@ -190,6 +191,8 @@ class PostgresStorage:
                 self._allow_deletions()
             if entry.has_format_4:
                 self.has_format_4 = layer.has_format_4 = True
+            if entry.has_format_5 and not self.has_format_5:
+                self.has_format_5 = layer.has_format_5 = True
 
     def _allow_deletions(self) -> None:
         if not self.has_deletions:

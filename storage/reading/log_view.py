@@ -13,7 +13,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import PLAIN, Chunk
 from allsource.storage.model.conditions import Matched, Unfinished
-from allsource.storage.model.deletions import DeletionState, head_of, record_in, state_at
+from allsource.storage.model.deletions import DeletionState, bitmaps_of, head_of, record_in, state_at
 from allsource.storage.model.entry import Entry, NewAppend, Part, Place
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.labels import Match
@@ -198,7 +198,7 @@ class LogView:
 
     def _deleted(self, packed: bytes, index: int) -> None:
         command, state = record_in(Chunk(1, len(packed), PLAIN, packed))
-        self._deletions[command.stream] = state
+        self._deletions[command.stream] = state.with_archive(bitmaps_of(command.stream, self.mark))
         version, _ = self.head(command.stream)
         self._heads[command.stream] = (state.head_version(abs(version)), index)
 

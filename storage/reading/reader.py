@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from allsource.config.schema import Limits
 from allsource.storage.interface import Storage
-from allsource.storage.model.answers import Removals, StreamInfo
+from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.deletions import INTACT, DeletionView, DeletionViews, listed
 from allsource.storage.model.entry import GAP, Entry
 from allsource.storage.model.errors import NotFound, StreamDeleted
@@ -200,8 +200,7 @@ class LogReader:
             if not request.waits:
                 state.check_readable(stream, info.current_version)
             if not request.limit and state is not INTACT:
-                removals = Removals.of(state.first_version, state.deleted_at, state.erased)
-                return StreamPage(*info, 0, request.forward, (), 0, state.first_version, removals)
+                return StreamPage(*info, 0, request.forward, (), 0, state.first_version, state.removals)
             next_from = _collect(
                 page, sequence, request.forward, request.from_version, last, state.first_version
             )

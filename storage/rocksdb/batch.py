@@ -75,7 +75,7 @@ class BatchBuilder:
         """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
         self.needs_deletions = False
-        self.has_format_4 = False
+        self.has_format_4 = self.has_format_5 = False
         self.replaced_bytes = 0
         """The size of the records that `replace` has made obsolete."""
         self._database = database
@@ -178,6 +178,7 @@ class BatchBuilder:
                 )
         if entry.has_format_4:
             self.has_format_4 = True
+            self.has_format_5 |= entry.has_format_5
             for row in label_rows(entry):
                 put(
                     _label_key(entry.partition, row), keys.pack_tag_slice(index, row[4], row[2]), self._tags

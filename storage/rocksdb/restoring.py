@@ -30,6 +30,7 @@ from typing import NamedTuple
 from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, read_format
+from allsource.storage.model.append import size_in_record
 from allsource.storage.model.entry import (
     EVENTS,
     Append,
@@ -62,6 +63,7 @@ from allsource.storage.rocksdb.storage import RocksStorage
 
 _BATCH_BYTES = 4 << 20
 _APPENDS_AT_ONCE = 256
+_APPEND_BYTES_AT_ONCE = 256 << 10
 _REVISION = 2
 """Raise it when the same input leads to other logs, so that nodes restored by different releases notice."""
 
@@ -220,8 +222,7 @@ class Restore(ABC):
         marks = rewind.marks()
         # Each of these steps writes one entry, so the length of a log shows which ones it still needs.
         steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
-        for at in range(0, len(appends), _APPENDS_AT_ONCE):
-            steps.append(partial(_appending, appends[at : at + _APPENDS_AT_ONCE]))
+        steps += [partial(_appending, some) for some in _in_entries(appends)]
         if moved := (*marks.values(), *timers.marks()):
             steps.append(partial(moving_marks, marks=moved))
         for target, last in held.items():
@@ -264,6 +265,19 @@ def _suspension(stored: StoredPolicies, event_id: bytes) -> NewAppend:
     chunks = policy_chunks(stored.policies, event_id, SUSPENDED)
     part = Part(POLICY_STREAM, stored.version + 1, 1, event_id, 0, (POLICIES_SET,), chunk_heads(chunks))
     return NewAppend(Append((part,)), tuple(chunk.data for chunk in chunks))
+
+
+def _in_entries(appends: Sequence[NewAppend]) -> list[list[NewAppend]]:
+    """The appends in batches that are small enough to be replicated."""
+    batches: list[list[NewAppend]] = []
+    size = 0
+    for new in appends:
+        if not batches or len(batches[-1]) == _APPENDS_AT_ONCE or size >= _APPEND_BYTES_AT_ONCE:
+            batches.append([])
+            size = 0
+        batches[-1].append(new)
+        size += size_in_record(new)
+    return batches
 
 
 def _appending(appends: Sequence[NewAppend], state: PartitionState) -> PartitionWrite:

@@ -25,7 +25,7 @@ from allsource.storage.files.directory import DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.interface import Checked, Refusal
 from allsource.storage.model.entry import (
-    FORMAT_WITH_LABELS,
+    FORMAT_WITH_ARCHIVES,
     Configuration,
     Entry,
     Place,
@@ -87,7 +87,7 @@ class RocksStorage:
     `_last_read` holds the last entry read in each partition, as a `_Span`.
     """
 
-    log_format_max = FORMAT_WITH_LABELS
+    log_format_max = FORMAT_WITH_ARCHIVES
 
     def __init__(
         self,
@@ -128,6 +128,7 @@ class RocksStorage:
             self._directory = migrated(directory, options, read_only=read_only)
             self.has_deletions = self._directory.format.has_deletions
             self.has_format_4 = self._directory.format.has_format_4
+            self.has_format_5 = self._directory.format.has_format_5
             self._open_or_repair(options, read_only=read_only)
         except BaseException:
             self._directory.release()
@@ -218,6 +219,9 @@ class RocksStorage:
         if builder.has_format_4 and not self.has_format_4:
             self._directory.raise_format(has_format_4=True)
             self.has_format_4 = True
+        if builder.has_format_5 and not self.has_format_5:
+            self._directory.raise_format(has_format_5=True)
+            self.has_format_5 = True
         self._commit(builder.batch)
         self._tails.update(builder.tails)
         if truncated:

@@ -6,6 +6,7 @@ ends the search, so a result never lacks the events of an unavailable partition.
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import suppress
@@ -13,11 +14,12 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from allsource.storage.concurrency.tasks import for_each
-from allsource.storage.model.deletions import Deletion, erasure, timer_erasure
+from allsource.storage.model.deletions import Deletion, Ranges, erasure, erasures, merged, timer_erasure
 from allsource.storage.model.errors import (
     AllsourceError,
     OutcomeUnknown,
     TooLarge,
+    UpgradeRequired,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
@@ -118,19 +120,19 @@ async def erase_by_label(
     await for_each({*planned, *pending}, check_grant)
     if dry_run:
         return LabelErasure(planned, is_restricted, pending.total())
-    erased: dict[str, int] = {}
-    refusals: list[TooLarge] = []
+    erased: Counter[str] = Counter()
+    refusals: list[AllsourceError] = []
 
     async def cancel_timers(stream: str) -> None:
         await remove(timer_erasure(stream, first.labels))
 
     async def erase_stream(stream: str) -> None:
         try:
-            await remove(erasure(stream, versions[stream]))
-        except TooLarge as error:  # a repeated call would stop here again, and never reach the others
-            refusals.append(TooLarge(f"stream {stream!r}: {error.message}", **error.details))
-        else:
-            erased[stream] = len(versions[stream])
+            for command in erasures(stream, await _ranges_of(versions[stream])):
+                await remove(command)
+                erased[stream] += sum(high - low + 1 for low, high in command.versions)
+        except (TooLarge, UpgradeRequired) as error:  # a repeated call would never reach the others
+            refusals.append(type(error)(f"stream {stream!r}: {error.message}", **error.details))
 
     try:
         if pending:
@@ -154,6 +156,19 @@ async def _versions_found(
         for event in await next_events(merge, fetch):
             versions.setdefault(event.stream, []).append(event.version)
     return versions, merge.is_restricted
+
+
+async def _ranges_of(versions: list[int]) -> Ranges:
+    """The versions as ranges. It pauses between pages, because a node's event loop may run it."""
+    ranges: list[tuple[int, int]] = []
+    versions.sort()  # they were found in order, so this is quick
+    for start in range(0, len(versions), PAGE_EVENTS):
+        if start:
+            await asyncio.sleep(0)
+        ranges[-1:] = merged(
+            [*ranges[-1:], *((each, each) for each in versions[start : start + PAGE_EVENTS])]
+        )
+    return tuple(ranges)
 
 
 def _incomplete(erased: int, planned: int, error: AllsourceError) -> OutcomeUnknown:

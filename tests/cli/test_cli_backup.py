@@ -503,6 +503,27 @@ async def test_a_deletion_is_undone_only_on_request_and_only_if_the_events_are_t
     assert (status, said["missing"]) == (0, [{"stream": "s", "deleted": [1, 4], "erased": []}])
 
 
+async def test_a_restore_to_an_earlier_point_repeats_archived_erasures(site):
+    await site.client.append("s", [NewEvent.json("T", number) for number in range(8000)])
+    for first in (1, 3):
+        await site.client.erase("s", range(first, 8000, 8))
+    await site.fill(1)
+    before, moment = await events_of(site.client), await now_in(site)
+    await site.backup()
+    for first in (5, 7):
+        await site.client.erase("s", range(first, 8000, 8))
+    await site.client.erase("s", [2])
+    expected = await events_of(site.client)
+    assert [data for *_, data in expected].count(b"") == 4001
+    await site.backup()
+    assert await site.restored() == expected
+    assert await site.restored("--until", moment, "--undelete") == before
+    site.scavenge()
+    await site.backup(full=True)
+    site.command("backup", "prune", site.dest, "--yes")
+    assert await site.restored("--until", moment, "--undelete") == expected
+
+
 async def test_until_warns_of_pruned_marks(site):
     await site.client.move_marks(0, [Mark("m", 0, 1)])
     await site.fill(1)

@@ -108,6 +108,22 @@ def test_a_billion_truncated_versions_take_no_room_and_reach_no_subscriber(sourc
     assert target.db.append("{t}s", NewEvent.json("T"), first).streams[0].last_version == first + 1
 
 
+@pytest.mark.parametrize("is_continued", [False, True])
+def test_archived_erasures_reach_a_copy_that_has_the_data(source, target, is_continued):
+    source.add("s", *range(6000))
+    source.export()
+    target.load()
+    for first in (1, 3, 5):
+        source.db.erase("s", range(first, 6000, 6))
+        if is_continued:
+            source.export()
+    source.export()
+    target.load()
+    assert target.data("s") == source.data("s")
+    assert list(target.data("s").values()).count(None) == 3000
+    assert target.verify() == []
+
+
 def test_a_stream_that_was_deleted_forever_stays_so(source, target):
     source.add("s", 1)
     source.db.delete("s", forever=True)

@@ -13,7 +13,7 @@ from allsource.storage.model.events import JSON
 from allsource.storage.model.partition import is_system_stream
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import open_repository
-from tests.releases.builds import FORMAT_2, RELEASES, build_of
+from tests.releases.builds import FORMAT_2, FORMAT_4, RELEASES, build_of
 from tests.releases.stores import Recorded, acknowledged, contents, unpack
 
 pytestmark = pytest.mark.long
@@ -80,3 +80,14 @@ async def test_the_previous_release_opens_a_store_until_its_first_deletion(tmp_p
     before = contents(tmp_path)
     assert previous.run("-c", OPEN, address).split()[0] == "FormatTooNew"
     assert contents(tmp_path) == before
+
+
+async def test_release_0_4_opens_a_store_until_it_archives_erasures(tmp_path):
+    previous, address = build_of(FORMAT_4), f"rocksdb://{tmp_path}"
+    async with open_repository(address) as store:
+        await store.append("order-1", [NewEvent.json("Placed") for _ in range(2001)])
+        await store.erase("order-1", range(1, 2000, 2))
+    assert previous.run("-c", OPEN, address).split() == ["1000"]
+    async with open_repository(address) as store:
+        await store.erase("order-1", [2001])
+    assert previous.run("-c", OPEN, address).split()[0] == "FormatTooNew"

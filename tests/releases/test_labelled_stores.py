@@ -79,7 +79,7 @@ def test_a_node_reports_format_3_until_its_schema_has_the_tables_of_labels(serve
         "CREATE ROLE runner LOGIN; GRANT USAGE ON SCHEMA node TO runner;"
         " GRANT ALL ON ALL TABLES IN SCHEMA node TO runner;"
     )
-    for url, log_format in ((owner.replace("postgres@", "runner@"), 3), (owner, 4)):
+    for url, log_format in ((owner.replace("postgres@", "runner@"), 3), (owner, 5)):
         with closing(open_postgres(url, cluster_id="c", node_id="n", partition_count=2)) as storage:
             assert (storage.log_format_max, list(storage.verify(0))) == (log_format, [])
 

@@ -25,6 +25,7 @@ from allsource.storage.model.errors import (
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, Event, NewEvent
+from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.retention import RetentionPolicy
 from allsource.storage.repository import EventStreamRepository
@@ -115,6 +116,28 @@ class DeletionContract:
             yield events
 
     # -- the three operations
+
+    async def test_a_stream_can_have_any_number_of_erased_ranges(self, store: Store) -> None:
+        events, count = store.events, 6000
+        await events.append(A, numbers(1, 1), labels=["first"])
+        await events.append(A, numbers(2, count))
+        erased: set[int] = set()
+        seen = {removals_of(await events.stream_info(A))}
+        for chosen in (range(1, count, 6), range(3, count, 6), [4], range(5, count, 12), [count]):
+            await events.erase(A, chosen)
+            erased.update(chosen)
+            seen.add(removals_of(await events.stream_info(A)))
+        assert len(seen) == 6
+        await store.settle()
+        assert {event.version async for event in events.stream(A) if event.erased} == erased
+        assert [event async for event in events.find(["first"])] == []
+        noticed, _ = await catch_up(events.subscribe(prefix=A, notices=True))
+        notices = [notice for event in noticed if (notice := Notice.of(event))]
+        assert {version for notice in notices for run in notice.erased for version in run} == erased
+        await events.truncate(A, 3000)
+        await store.settle()
+        left = {event.version async for event in events.scan() if event.erased}
+        assert left == {version for version in erased if version >= 3000}
 
     @pytest.mark.parametrize("removal", ["erase", "truncate"])
     async def test_a_retry_is_compared_with_the_labels_that_are_left(

@@ -200,6 +200,29 @@ class ScavengeContract(TimerLogContract):
             check_lookups(storage)
         assert GAP in {entry.kind for entry in writer.entries()}
 
+    def test_archived_erasures_survive_scavenging_and_reach_a_new_replica(self, storage, monkeypatch):
+        monkeypatch.setattr(deletions, "RANGES_MAX", 3)
+        writer = Writer(storage)
+        writer.write(writer.request(A, 200))
+        whole = writer.entries()[0]
+        for step in range(20):
+            assert step > 1 or not storage.has_format_5
+            writer.remove(deletions.erasure(A, writer.random.sample(range(1, 201), 3)))
+            if step % 4 == 3:
+                writer.remove(deletions.truncation(A, step))
+                writer.scavenge(writer.random.choice((NEVER, ALWAYS)))
+        writer.scavenge(ALWAYS)
+        assert storage.has_format_5
+        assert writer.stored() == writer.live()
+        entries, hard = [whole, *writer.entries()[1:]], storage.load(P).hard
+        storage.drop(P)  # the new replica got the events before they were erased
+        storage.write([PartitionWrite(P, hard, None, entries)])
+        state = writer.log.deletion(A)
+        assert {(A, at) for at in range(1, 201) if not state.blanks(at, at)} == writer.live().keys()
+        writer.scavenge(NEVER)
+        assert writer.stored() == writer.live()
+        check_lookups(storage)
+
     def test_a_new_replica_catches_up_from_a_scavenged_log(self, storage):
         writer = Writer(storage)
         for _ in range(120):

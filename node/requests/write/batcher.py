@@ -39,7 +39,7 @@ from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.clock import AHEAD_MAX_US, too_far_ahead
 from allsource.storage.model.conditions import Unfinished
-from allsource.storage.model.entry import NewAppend
+from allsource.storage.model.entry import NewAppend, archives
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
@@ -99,10 +99,12 @@ class Batcher:
         tag_bytes_of: Callable[[str], int | None] = lambda user: None,
         deduplication_window_us: int = NUMBER_MAX,
         clock_lag_us: Callable[[], int] = lambda: 0,
+        archive_refusal: Callable[[], AllsourceError | None] = lambda: None,
     ) -> None:
         """`control` is the partition of the system streams, to which only nodes append. `tag_bytes_of`
         returns how many bytes a user may store under one tag, or None for no limit. `clock_lag_us` is
-        `ClusterClock.lag`."""
+        `ClusterClock.lag`. `archive_refusal` returns why log format 5 is not allowed now."""
+        self._archive_refusal = archive_refusal
         self._clock_lag_us = clock_lag_us
         self._control = control
         self._deduplication_window_us = deduplication_window_us
@@ -357,6 +359,9 @@ class Batcher:
     def _join(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
         """Add an accepted append to its partition's batch, if the partition can take appends now."""
         replica, partition = self._replica, context.partition
+        if new.append.marks and archives(new.append.marks) and (too_early := self._archive_refusal()):
+            self._responder.refuse(context, too_early)
+            return
         size = size_in_record(new)
         refusal = None if self._pressure is None else _refusal_of(context, self._pressure)
         if backlog.is_open and not backlog.has_room(size) and not self._propose(backlog):

@@ -36,7 +36,8 @@ class Node:
             identity=identity,
             has_deletions=False,
             has_format_4=False,
-            log_format_max=4,
+            has_format_5=False,
+            log_format_max=5,
             get_meta=meta.get,
             put_meta=meta.update,
         )
@@ -117,7 +118,8 @@ def test_labels_wait_for_every_member_and_then_exclude_release_0_3() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "oldest"), [({}, 2), ({"has_deletions": True}, 3), ({"has_format_4": True}, 4)]
+    ("status", "oldest"),
+    [({}, 2), ({"has_deletions": True}, 3), ({"has_format_4": True}, 4), ({"has_format_5": True}, 5)],
 )
 async def test_a_newcomer_must_read_what_any_member_has_stored(
     status: dict[str, bool], oldest: int
@@ -178,7 +180,7 @@ async def test_a_node_closes_its_connections_with_a_peer_that_was_downgraded(tmp
     reports = MemberFormats.reports
 
     def none_from_n3(formats: MemberFormats):
-        return {} if formats.format_of("n3") == 4 else reports(formats)
+        return {} if formats.format_of("n3") == 5 else reports(formats)
 
     monkeypatch.setattr(MemberFormats, "reports", none_from_n3)
     monkeypatch.setattr(MemberFormats, "deletion_refusal", lambda formats: None)

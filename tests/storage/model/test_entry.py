@@ -234,6 +234,8 @@ def test_the_unmodified_record_is_valid() -> None:
         ({"form": 1}, "unknown format 1, kind 1 or flags 0; a newer version wrote it"),
         ({"form": 4}, "but no labels"),
         ({"form": 5}, "unknown format 5"),
+        ({"form": 5, "flags": 1}, "archives nothing"),
+        ({"form": 6, "flags": 1}, "unknown format 6"),
         ({"kind": 0}, "kind 0"),
         ({"kind": 4}, "kind 4"),
         ({"kind": 255}, "kind 255"),

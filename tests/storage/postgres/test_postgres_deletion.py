@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from random import Random
 
@@ -73,6 +73,20 @@ def check_tables(url, writer):
 
 
 # -- a node
+
+
+def test_the_query_tables_follow_archived_erasures_and_the_schema_keeps_its_format(postgres_url):
+    writer = Writer(open_postgres(postgres_url))
+    try:
+        writer.write(writer.request(A, 4100))
+        for versions in (range(1, 4000, 4), range(3, 4000, 4), [4100]):
+            writer.remove(deletions.erasure(A, versions))
+        copied(postgres_url, writer)
+    finally:
+        writer.storage.close()
+    assert sql(postgres_url, "SELECT count(*) FROM events WHERE data = ''") == 2001
+    with closing(open_postgres(postgres_url)) as storage:
+        assert (storage.has_deletions, storage.has_format_4, storage.has_format_5) == (True, True, True)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import pickle
 
 import pytest
 
-from allsource.client import Event, NewEvent, OutcomeUnknown, StoredBatch, Unavailable
-from allsource.storage.model.deletions import RANGES_MAX
+from allsource.client import Event, NewEvent, OutcomeUnknown, StoredBatch, Unavailable, UpgradeRequired
 from allsource.storage.model.expected import ANY
 from allsource.storage.repository import open_repository
 from tests.storage.repository_backend import new
@@ -54,13 +54,22 @@ async def test_a_stream_that_is_deleted_meanwhile_does_not_stop_the_erasure(even
     assert [event.erased async for event in events.scan()] == [True] * 4
 
 
-async def test_a_stream_with_too_many_erased_ranges_does_not_protect_the_others(events) -> None:
-    for _ in range(3):
-        await events.append("a", new(RANGES_MAX))
-    await events.erase("a", range(4, 4 + 2 * RANGES_MAX, 2))
+async def test_an_erasure_by_label_takes_as_many_records_as_it_needs(events) -> None:
+    await asyncio.gather(*[events.append("d", new(1), labels=["xy"[n % 2]]) for n in range(5000)])
+    assert (await events.erase_by_label(["x"])).streams == {"a": 2, "b": 2, "c": 2, "d": 2500}
+    assert [event.erased async for event in events.stream("d")] == [True, False] * 2500
+    assert (await events.erase_by_label(["y"])).events == 2500
+    assert all([event.erased async for event in events.stream("d")])
+
+
+async def test_a_stream_whose_erasure_is_refused_does_not_protect_the_others(events, monkeypatch) -> None:
+    async def refuse() -> None:
+        raise UpgradeRequired("a member is too old", nodes=["n3"])
+
+    before_erasing(events, monkeypatch, "a", refuse)
     with pytest.raises(OutcomeUnknown) as raised:
         await events.erase_by_label(["x"])
-    assert raised.value.details == {"erased": 4, "cause": "too_large"}
+    assert raised.value.details == {"erased": 4, "cause": "upgrade_required"}
     assert {event.stream async for event in events.find(["x"])} == {"a"}
 
 

@@ -1,0 +1,67 @@
+"""The erased versions that no longer fit into a stream's deletion records.
+
+Each record repeats its stream's erased ranges (`deletions`), so their number must stay small. A record that
+has too many *archives* some: its append copies them to marks, and later records omit them. A mark's
+position is a bitmap of one *block* of consecutive versions. A reader therefore needs one index lookup for
+each block that it touches, however many versions are erased.
+
+An archiving record and its marks are never scavenged. Whoever follows the records finds every erased
+version in at least one of them, and needs no marks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.partition import ARCHIVE_MARKS
+
+BLOCK_VERSIONS = 60
+"""A mark's position must stay below `entry.NUMBERS_END`."""
+BLOCKS_MAX = 1000
+"""The most marks that one record moves."""
+
+Bitmaps = Callable[[int], int]
+"""Returns a stream's bitmap for a block number; 0 if it has none."""
+
+
+def block_mark(digest: str, block: int) -> str:
+    """The mark of a block of the stream with this digest."""
+    return f"{ARCHIVE_MARKS}{digest}/{block}"
+
+
+def block_count(low: int, high: int) -> int:
+    """How many blocks the versions from `low` to `high` touch."""
+    return high // BLOCK_VERSIONS - low // BLOCK_VERSIONS + 1
+
+
+def masks(low: int, high: int) -> Iterator[tuple[int, int]]:
+    """The versions from `low` to `high` as block numbers and bitmaps."""
+    for block in range(low // BLOCK_VERSIONS, high // BLOCK_VERSIONS + 1):
+        start = block * BLOCK_VERSIONS
+        first, last = max(low - start, 0), min(high - start, BLOCK_VERSIONS - 1)
+        yield block, (2 << last) - (1 << first)
+
+
+def chosen(ranges: Iterable[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    """The ranges to archive, ascending: the shortest ones, as far as they fit into `BLOCKS_MAX` marks."""
+    blocks: set[int] = set()
+    archived = []
+    for low, high in sorted(ranges, key=lambda each: each[1] - each[0]):
+        if len(blocks) + block_count(low, high) > BLOCKS_MAX:
+            break
+        blocks.update(range(low // BLOCK_VERSIONS, high // BLOCK_VERSIONS + 1))
+        archived.append((low, high))
+    return tuple(sorted(archived))
+
+
+def block_marks(digest: str, ranges: Iterable[tuple[int, int]], before: Bitmaps, number: int) -> list[Mark]:
+    """The moves that add these ranges to a stream's bitmaps. The record's `number` is their generation, so
+    a mark advances even if its bitmap stays the same."""
+    bitmaps: dict[int, int] = {}
+    for low, high in ranges:
+        for block, mask in masks(low, high):
+            bitmaps[block] = bitmaps.get(block, 0) | mask
+    return [
+        Mark(block_mark(digest, block), mask | before(block), number) for block, mask in bitmaps.items()
+    ]
