@@ -100,6 +100,29 @@ class Remote(Protocol):
         ...
 
 
+@runtime_checkable
+class IndexesInSteps(Protocol):
+    """What a storage offers that can index a large write in later steps. Reads are complete meanwhile."""
+
+    def defer_indexing(self) -> None:
+        """Let `write` leave work for `index_some`, which the caller undertakes to call."""
+        ...
+
+    @property
+    def has_unindexed(self) -> bool:
+        """Whether work is left for `index_some`."""
+        ...
+
+    @property
+    def is_far_behind(self) -> bool:
+        """Whether so much is left that new appends should wait."""
+        ...
+
+    def index_some(self) -> None:
+        """Work for a few milliseconds, in the writing thread. It fails as `write` does."""
+        ...
+
+
 class Checked(NamedTuple):
     """How much `Storage.check` has read."""
 

@@ -45,7 +45,7 @@ from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
-from allsource.storage.interface import Remote, Storage
+from allsource.storage.interface import IndexesInSteps, Remote, Storage
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
 from allsource.storage.model.history import ORIGIN, history_id
@@ -157,6 +157,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         sync_inline=storage.sync_is_short,
         wall_us=clocks.wall,
         has_many_users=context.has_many_users,
+        indexes=storage if isinstance(storage, IndexesInSteps) else None,
     )
     if isinstance(storage, Remote):
         storage.report_failed_syncs(lambda error: end_for_failed_sync(log, error))

@@ -23,7 +23,7 @@ from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.shell.replica import Links, Outcome, Replica, SyncFailed
 from allsource.storage.files.sync_thread import SyncThread
-from allsource.storage.interface import Storage
+from allsource.storage.interface import IndexesInSteps, Storage
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import PartitionState
 
@@ -79,10 +79,16 @@ class Driver:
         sync_inline: bool = False,
         wall_us: Callable[[], int] = lambda: 0,
         has_many_users: Callable[[], bool] = lambda: False,
+        indexes: IndexesInSteps | None = None,
     ) -> None:
         """`sync_inline` means that a sync of this storage is as fast as a write. `has_many_users` returns
         whether several users are active, in which case a sync must not wait for more of one user's writes.
-        The other arguments are those of `Replica`."""
+        `indexes` is the storage, if it can index in steps. The other arguments are those of `Replica`."""
+        self._indexes = indexes
+        self._is_indexing = False
+        """Whether a step is scheduled."""
+        if indexes is not None:
+            indexes.defer_indexing()
         self._core = core
         self._loop = loop
         self._clock = clock
@@ -267,16 +273,34 @@ class Driver:
             if outcome is not None:
                 act(outcome)
         if replica.stuck is None:
-            has_more = not self._batcher_paused and self.work.propose_queued()
+            may_propose = not self._batcher_paused and not (self._is_indexing and self._is_far_behind())
+            has_more = may_propose and self.work.propose_queued()
             while (outcome := replica.carry_out()) is not None:
                 act(outcome)
             if has_more:
                 self._batcher_paused = True
                 self._loop.call_soon(self._pause, PAUSE_ITERATIONS, self._clock() + PAUSE_US)
+        if self._indexes is not None and not self._is_indexing and self._indexes.has_unindexed:
+            self._is_indexing = True
+            self._loop.call_soon(self._index_some)
         self._arm(replica.next_deadline)
         if replica.stuck is not self._reported_stuck:
             self._reported_stuck = replica.stuck
             self.work.stuck(self._reported_stuck)
+
+    def _is_far_behind(self) -> bool:
+        return self._indexes is not None and self._indexes.is_far_behind
+
+    def _index_some(self) -> None:
+        """Run one step in each loop iteration, and then a turn for the appends that may have waited."""
+        indexes = self._indexes
+        assert indexes is not None
+        if self._stopped:
+            return
+        self._feed(indexes.index_some)
+        self._is_indexing = indexes.has_unindexed
+        if self._is_indexing:
+            self._loop.call_soon(self._index_some)
 
     def _pause(self, iterations: int, until_us: int) -> None:
         """Resume the batcher after `iterations` loop iterations or at `until_us`, whichever is first."""

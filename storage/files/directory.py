@@ -121,9 +121,17 @@ class DataDirectory:
             has_format_4=has_format_4 or self.format.has_format_4,
             has_format_5=has_format_5 or self.format.has_format_5,
         )
+        self._write_format(raised)
+
+    def note_backlog(self, *, has_backlog: bool) -> None:
+        """Durably record whether label rows may be missing, which earlier releases would not notice."""
+        if has_backlog != self.format.has_backlog:
+            self._write_format(replace(self.format, has_backlog=has_backlog))
+
+    def _write_format(self, format: Format) -> None:
         with explained(self.path, "write to"):
-            write_format(self.path, raised)
-        self.format = raised
+            write_format(self.path, format)
+        self.format = format
 
     def made(self) -> None:
         """Mark a new directory as complete. Its database must already be durable."""

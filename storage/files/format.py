@@ -23,11 +23,15 @@ _WITH_LABELS = 4
 """Likewise for log format 4."""
 _WITH_ARCHIVES = 8
 """Likewise for log format 5."""
+_WITH_BACKLOG = 16
+"""Added only while label rows may be missing (`storage.rocksdb.label_backlog`)."""
 _SWITCHING = 100
 """Higher than any release reads, so that none opens a database whose files are being replaced."""
 _BEFORE_ARCHIVES = _CHECKPOINT + _WITH_DELETIONS + _WITH_LABELS
-FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _BEFORE_ARCHIVES + _WITH_ARCHIVES
+_BEFORE_BACKLOG = _BEFORE_ARCHIVES + _WITH_ARCHIVES
+FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _BEFORE_BACKLOG + _WITH_BACKLOG
 _FEATURES = (
+    ("has_backlog", _WITH_BACKLOG, _BEFORE_BACKLOG),
     ("has_format_5", _WITH_ARCHIVES, _BEFORE_ARCHIVES),
     ("has_format_4", _WITH_LABELS, _CHECKPOINT + _WITH_DELETIONS),
     ("has_deletions", _WITH_DELETIONS, _CHECKPOINT),
@@ -82,6 +86,8 @@ class Format:
     """Likewise."""
     has_format_5: bool = False
     """Likewise."""
+    has_backlog: bool = False
+    """Likewise, but it is cleared again."""
 
     @property
     def source(self) -> str:

@@ -97,6 +97,7 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
 from allsource.storage.model.part_labels import (
     check_labels,
+    check_labels_in_steps,
     check_not_erased,
     label_bytes,
     may_have_had,
@@ -453,6 +454,8 @@ def check_append(
     `events`, to avoid unpacking. Raises `InvalidRequest` or `TooLarge`. `partition_of_append` checks the
     partition.
     """
+    if request.labels:
+        check_labels([part.stream for part in request.parts], request.labels)
     _check_outside(request, limits, is_system=is_system)
     parts, events_max, event_bytes_max = request.parts, limits.append_events_max, limits.event_bytes_max
     if events is None:
@@ -475,6 +478,8 @@ def check_append_in_steps(
     request: AppendRequest, limits: AppendLimits, *, is_system: bool = False
 ) -> Generator[None, None, list[CheckedEvents]]:
     """Like `check_append`, but yields after each chunk, for large appends."""
+    if request.labels:
+        yield from check_labels_in_steps([part.stream for part in request.parts], request.labels)
     _check_outside(request, limits, is_system=is_system)
     events_max, event_bytes_max = limits.append_events_max, limits.event_bytes_max
     checked = []
@@ -482,13 +487,14 @@ def check_append_in_steps(
         steps = check_in_steps(part.chunks, events_max=events_max, event_bytes_max=event_bytes_max)
         checked.append((yield from steps))
     _check_together(checked, events_max)
-    if request.labels:
-        check_not_erased(request.parts, request.labels)
+    for number, own in enumerate(request.labels):
+        check_not_erased(request.parts[number : number + 1], [own])
+        yield
     return checked
 
 
 def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: bool) -> None:
-    """Validate everything except the events."""
+    """Validate everything except the events and the labels."""
     size = 0
     parts: tuple[tuple[str, object, tuple[Chunk, ...]], ...] = request.parts
     for stream, expected, chunks in parts:
@@ -504,7 +510,6 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
             else:
                 check_own_stream(stream, expected)
     if request.labels:
-        check_labels([part.stream for part in request.parts], request.labels)
         size += label_bytes(request.labels)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)

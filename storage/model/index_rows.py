@@ -14,7 +14,7 @@ from hashlib import blake2b
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple, TypeAlias
 
-from allsource.storage.model.entry import Entry, Place, is_filler
+from allsource.storage.model.entry import Entry, Part, Place, is_filler, with_content
 from allsource.storage.model.log import MarkAt, StreamSlice, TagSlice
 from allsource.storage.model.partition import tag_of
 
@@ -60,22 +60,25 @@ def label_digest(label: str, tag: str) -> bytes:
 
 def label_rows(entry: Entry) -> list[Row]:
     """The rows that `LABEL_SLICES` must hold for an entry."""
-    rows: list[Row] = []
-    if not entry.has_format_4:
-        return rows
-    index, position = entry.index, entry.first_position
-    for number, part in enumerate(entry.parts):
-        count, tag_number = part.count, part.first_tag_number
-        for label in part.labels:
-            rows.append((label_digest(label, ""), position, count, index, number))
-            if tag_number:
-                rows.append((label_digest(label, tag_of(part.stream)), tag_number, count, index, number))
-        position += count
+    return [row for place, part in _labelled_parts(entry) for row in label_rows_of_part(part, *place)]
+
+
+def label_rows_of_part(part: Part, position: int, index: int, number: int) -> list[Row]:
+    """The label rows of the part that begins at `position`, and has this `number` in entry `index`."""
+    count, tag_number = part.count, part.first_tag_number
+    rows: list[Row] = [(label_digest(label, ""), position, count, index, number) for label in part.labels]
+    if tag_number:
+        tag = tag_of(part.stream)
+        rows += [(label_digest(label, tag), tag_number, count, index, number) for label in part.labels]
     return rows
 
 
 def rows_of(entry: Entry) -> tuple[list[Row], ...]:
     """The rows that each of `INDEXES` must hold for an entry."""
+    return (*_rows_except_labels(entry), label_rows(entry))
+
+
+def _rows_except_labels(entry: Entry) -> tuple[list[Row], ...]:
     slices: list[Row] = []
     ids: list[Row] = []
     tag_slices: list[Row] = []
@@ -93,17 +96,31 @@ def rows_of(entry: Entry) -> tuple[list[Row], ...]:
             number += 1
         for name, position, generation in append.marks:
             marks.append((name, index, ordinal, position, generation))
-    return slices, ids, tag_slices, marks, label_rows(entry)
+    return slices, ids, tag_slices, marks
 
 
 def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
     """The rows that each of `INDEXES` loses when scavenging replaces the entries `old` with `new`."""
-    kept = [set(rows) for rows in rows_of(new)]
-    removed: list[list[Row]] = [[] for _ in INDEXES]
+    kept = [set(rows) for rows in _rows_except_labels(new)]
+    kept_labels = {place: set(part.labels) for place, part in _labelled_parts(new)}
+    removed: list[list[Row]] = [[] for _ in kept]
+    labels: list[Row] = []
     for entry in old:
-        for lost, rows, stay in zip(removed, rows_of(entry), kept, strict=True):
+        for lost, rows, stay in zip(removed, _rows_except_labels(entry), kept, strict=True):
             lost += [row for row in rows if row not in stay]
-    return removed
+        for place, part in _labelled_parts(entry):  # only the labels that go are hashed
+            if gone := [label for label in part.labels if label not in kept_labels.get(place, ())]:
+                labels += label_rows_of_part(with_content(part, part.chunks, tuple(gone)), *place)
+    return [*removed, labels]
+
+
+def _labelled_parts(entry: Entry) -> Iterator[tuple[tuple[int, int, int], Part]]:
+    """Each part with labels, after its position, log index and number in the entry."""
+    position = entry.first_position
+    for number, part in enumerate(entry.parts if entry.has_format_4 else ()):
+        if part.labels:
+            yield (position, entry.index, number), part
+        position += part.count
 
 
 @dataclass(slots=True)

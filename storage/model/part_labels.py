@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from allsource.storage.model.chunks import Chunk, PackedEvent, has_erased_event, unpack_chunks
 from allsource.storage.model.entry import Part
@@ -15,6 +15,12 @@ from allsource.storage.model.partition import is_system_stream
 def check_labels(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> None:
     """Raise `InvalidRequest` or `TooLarge` unless these are valid labels for the parts with these
     streams."""
+    for _ in check_labels_in_steps(streams, labels):
+        pass
+
+
+def check_labels_in_steps(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> Iterator[None]:
+    """Like `check_labels`, but yields after each part."""
     if len(labels) != len(streams):
         raise InvalidRequest(
             f"an append needs one list of labels for each of its {len(streams)} parts, not {len(labels)}"
@@ -24,6 +30,7 @@ def check_labels(streams: Sequence[str], labels: Sequence[Sequence[str]]) -> Non
             raise InvalidRequest(f"the events of stream {stream!r} can have each label only once")
         if own and is_system_stream(stream):
             raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot have labels")
+        yield
 
 
 def check_not_erased(

@@ -25,6 +25,8 @@ HeadCache: TypeAlias = Recent[bytes, StreamHead]
 does not add one: followers rarely read heads, and caching all of them would be a twentieth of their work.
 """
 CACHED_HEADS = 1 << 15
+_FEW_LABELS = 128
+"""An entry with so few is always indexed at once, which keeps the backlog short."""
 
 
 class Tail(NativeStruct, frozen=True, gc=False):
@@ -44,7 +46,7 @@ def dropping(database: Database, partitions: Iterable[int], meta: Mapping[str, b
         for family in keys.BY_PARTITION:
             begin, end = keys.partition_prefix(partition), keys.partition_prefix(partition + 1)
             batch.delete_range(begin, end, handles[family])
-        for key in (keys.term_key, keys.configuration_key):
+        for key in (keys.term_key, keys.configuration_key, keys.unindexed_key):
             batch.delete_range(key(partition, 0), key(partition + 1, 0), handles[keys.META])
         batch.delete(keys.hard_key(partition), handles[keys.META])
         batch.delete(keys.named_key(progress_key(partition)), handles[keys.META])
@@ -53,7 +55,13 @@ def dropping(database: Database, partitions: Iterable[int], meta: Mapping[str, b
     return batch
 
 
-def _label_key(partition: int, row: Row) -> bytes:
+def label_count(entry: Entry) -> int:
+    """The number of labels in all parts of an entry."""
+    return sum([len(part.labels) for part in entry.parts])
+
+
+def label_key(partition: int, row: Row) -> bytes:
+    """The key in `tags` of a row of `LABEL_SLICES`."""
     return keys.label_prefix(partition, row[0]) + keys.pack_u64(row[1])
 
 
@@ -78,6 +86,10 @@ class BatchBuilder:
         self.has_format_4 = self.has_format_5 = False
         self.replaced_bytes = 0
         """The size of the records that `replace` has made obsolete."""
+        self.labels_left = -1
+        """How many more labels the batch may index, or -1 for all."""
+        self.unindexed: list[Entry] = []
+        """The entries that got a marker instead of their label rows (`label_backlog`)."""
         self._database = database
         self._cache = cache
         self._tail_of = tail_of
@@ -179,10 +191,19 @@ class BatchBuilder:
         if entry.has_format_4:
             self.has_format_4 = True
             self.has_format_5 |= entry.has_format_5
-            for row in label_rows(entry):
-                put(
-                    _label_key(entry.partition, row), keys.pack_tag_slice(index, row[4], row[2]), self._tags
-                )
+            self._index_labels(entry)
+
+    def _index_labels(self, entry: Entry) -> None:
+        put, partition = self.batch.put, entry.partition
+        if self.labels_left >= 0:
+            count = label_count(entry)
+            if count > max(self.labels_left, _FEW_LABELS):
+                put(keys.unindexed_key(partition, entry.index), b"", self._meta)
+                self.unindexed.append(entry)
+                return
+            self.labels_left = max(0, self.labels_left - count)
+        for row in label_rows(entry):
+            put(label_key(partition, row), keys.pack_tag_slice(entry.index, row[4], row[2]), self._tags)
 
     def replace(self, new: Entry) -> None:
         """Replace the stored entries that `new` stands for, and remove the index rows that it lacks."""
@@ -201,7 +222,7 @@ class BatchBuilder:
             for row in rows:
                 delete(keys.prefix_of(partition, row[0]) + keys.pack_u64(row[1]), family)
         for row in labels:
-            delete(_label_key(partition, row), self._tags)
+            delete(label_key(partition, row), self._tags)
         for row in moves:
             delete(keys.prefix_of(partition, row[0]) + keys.pack_place(row[1], row[2]), self._marks)
         for row in ids:
@@ -216,7 +237,7 @@ class BatchBuilder:
             delete(keys.term_key(partition, index), self._meta)
             delete(keys.configuration_key(partition, index), self._meta)
             for row in label_rows(entry):
-                delete(_label_key(partition, row), self._tags)
+                delete(label_key(partition, row), self._tags)
             for ordinal, append in enumerate(entry.appends):
                 for part in append.parts:
                     key = prefix + part.stream.encode()

@@ -13,6 +13,7 @@ Column families and their rows, with big-endian numbers::
     meta             'h', partition u16                     -> term u64, commit u64, vote
                      't', partition u16, index u64          -> term u64: the first entry of this term
                      'c', partition u16, index u64          -> empty: this entry is a configuration
+                     'u', partition u16, index u64          -> empty: see `label_backlog`
                      'm', name                              -> a value of `Storage.put_meta`
                      'i'                                    -> incarnation u64, replica id
 
@@ -204,6 +205,11 @@ def term_key(partition: int, index: int) -> bytes:
 def configuration_key(partition: int, index: int) -> bytes:
     """Key in `meta` that marks a configuration entry."""
     return _MARK.pack(b"c", partition, index)
+
+
+def unindexed_key(partition: int, index: int) -> bytes:
+    """Key in `meta` that marks an entry whose label rows may be missing."""
+    return _MARK.pack(b"u", partition, index)
 
 
 def named_key(name: str) -> bytes:

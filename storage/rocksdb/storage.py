@@ -64,6 +64,7 @@ from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCach
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Batch, fault_of, named_faults, noted_fault
+from allsource.storage.rocksdb.label_backlog import BEHIND_LABELS, LABELS_AT_ONCE, LABELS_MAX, LabelBacklog
 from allsource.storage.rocksdb.metrics import database_metrics
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
@@ -123,6 +124,7 @@ class RocksStorage:
         self._checkpointing = Lock()
         self._damage: Damage | None = None
         self._reclaimer: Reclaimer | None = None
+        self._defers_indexing = False
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
             self._directory = migrated(directory, options, read_only=read_only)
@@ -142,6 +144,11 @@ class RocksStorage:
             self._reclaimer.dropped(self._check_logs(self.partition_count + 1))
         else:
             self._fault = StorageFault("this storage is open read-only; nothing is written")
+        try:
+            self._recover_backlog()
+        except BaseException:
+            self.close()
+            raise
 
     @named_faults
     def _open_or_repair(self, options: RocksOptions, *, read_only: bool) -> None:
@@ -163,6 +170,7 @@ class RocksStorage:
     def _open(self, options: RocksOptions, *, read_only: bool) -> None:
         self._opened = open_database(self._directory, options, read_only=read_only)
         self._database, _, self.identity = self._opened
+        self._backlog = LabelBacklog(self._database, self._commit)
 
     # -- startup
 
@@ -178,6 +186,27 @@ class RocksStorage:
         if count is None or not count.range_tombstones:
             return []
         return [partition for partition, last in last_indexes.items() if not last]
+
+    @named_faults
+    def _recover_backlog(self) -> None:
+        """Write the label rows that a crash has left out. A read-only storage keeps them in memory."""
+        if not self._directory.format.has_backlog:
+            return
+        for partition, index in self._backlog.marked():
+            try:
+                self._backlog.add(self.entries(partition, index, index, 0))
+            except Corrupt:
+                self._holes.setdefault(partition, index)  # `load` reports it
+        if self._fault is None:
+            self._clear_backlog()
+
+    def _clear_backlog(self) -> None:
+        """Write all label rows, and let earlier releases open the store again."""
+        self._backlog.finish()
+        self._sync()
+        if not self._backlog.marked():  # a corrupt entry keeps its marker
+            with suppress(DiskFull):  # the next start tries again
+                self._directory.note_backlog(has_backlog=False)
 
     @named_faults
     def load(self, partition: int) -> PartitionState:
@@ -211,6 +240,13 @@ class RocksStorage:
         if self._fault is not None:
             raise self._fault
         builder = BatchBuilder(self._database, self._heads, self._tail)
+        if self._backlog.labels:
+            cuts = [(w.partition, w.truncate_from) for w in writes if w.truncate_from is not None]
+            self._backlog.finish(
+                lambda entry: any(entry.partition == p and entry.index >= i for p, i in cuts)
+            )
+        if self._defers_indexing and self._backlog.labels <= LABELS_MAX:
+            builder.labels_left = LABELS_AT_ONCE
         truncated = builder.add_all(combined(writes))
         if builder.has_entries and (full := self._pressure.refuses(builder.size())):
             raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
@@ -222,6 +258,8 @@ class RocksStorage:
         if builder.has_format_5 and not self.has_format_5:
             self._directory.raise_format(has_format_5=True)
             self.has_format_5 = True
+        if builder.unindexed:
+            self._directory.note_backlog(has_backlog=True)
         self._commit(builder.batch)
         self._tails.update(builder.tails)
         if truncated:
@@ -229,11 +267,36 @@ class RocksStorage:
             self._last_read.clear()
         self._heads.update(builder.heads)  # None invalidates a head after a truncation
         self._heads.age()
+        if builder.unindexed:
+            self._backlog.add(builder.unindexed)
+
+    def defer_indexing(self) -> None:
+        """See `storage.interface.IndexesInSteps`, also for the next three."""
+        self._defers_indexing = True
+
+    @property
+    def has_unindexed(self) -> bool:
+        return self._backlog.labels > 0
+
+    @property
+    def is_far_behind(self) -> bool:
+        return self._backlog.labels > BEHIND_LABELS
+
+    @named_faults
+    def index_some(self) -> None:
+        if self._fault is not None:
+            raise self._fault
+        self._backlog.step()
 
     @named_faults
     def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
         if self._fault is not None:
             raise self._fault
+        self._backlog.finish(
+            lambda old: (
+                old.partition == partition and any(e.first_index <= old.index <= e.index for e in entries)
+            )
+        )
         builder = BatchBuilder(self._database, self._heads, self._tail, dropping(self._database, (), meta))
         for entry in entries:
             builder.replace(entry)
@@ -279,6 +342,7 @@ class RocksStorage:
         if self._fault is not None:
             raise self._fault
         self._commit(dropping(self._database, partitions, meta or {}))
+        self._backlog.forget(partitions)
         for partition in partitions:
             self._tails[partition] = Tail()
             self._last_read.pop(partition, None)
@@ -559,7 +623,11 @@ class RocksStorage:
     ) -> list[TagSlice]:
         prefix = keys.label_prefix(partition, label_digest(label, tag))
         rows = _rows(self._database.tags.iter(), prefix, from_number, forward=forward)
-        return _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
+        page = _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
+        if self._backlog.labels:
+            page = self._backlog.with_slices(page, partition, label, tag, from_number, forward=forward)
+            del page[slices_max:]
+        return page
 
     @named_faults
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
@@ -641,7 +709,8 @@ class RocksStorage:
         rows = self._scan(family, partition)
         if family == keys.TAGS:  # it holds two indexes
             rows = (row for row in rows if keys.is_label(row[0]) == (index is LABEL_SLICES))
-        return starmap(row_of, rows)
+        stored = starmap(row_of, rows)
+        return self._backlog.with_rows(stored, partition) if index is LABEL_SLICES else stored
 
     def _scan(self, family: str, partition: int) -> Iterator[tuple[bytes, bytes]]:
         """All of a partition's rows in a family, in order of their keys."""
@@ -796,12 +865,19 @@ class RocksStorage:
             return
         try:
             if self._fault is None:
-                self._sync()
+                self._finish_writing()
         finally:
             try:
                 self._close_database()
             finally:
                 self._directory.release()
+
+    @named_faults
+    def _finish_writing(self) -> None:
+        if self._defers_indexing and self._directory.format.has_backlog:
+            self._clear_backlog()
+        else:
+            self._sync()
 
     @named_faults  # while the directory is still claimed, so that corruption can be recorded in it
     def _close_database(self) -> None:

@@ -33,6 +33,7 @@ from allsource.storage.model.append import (
     decide,
     may_change_timers,
     size_in_record,
+    size_of,
     skipped_versions,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -65,6 +66,8 @@ efficient, but other users must wait for it to end."""
 CHECKED_APART_BYTES = 16 << 10
 """While several users are active, an append of this size is validated ahead of time, over several loop
 iterations. Validation is half of its cost."""
+HUGE_BYTES = 256 << 10
+"""An append of this size, unpacked or in memory, is validated ahead of time even for a single user."""
 PENDING_MAX = 2_048
 PENDING_US = 250_000
 """How many appends may wait for a quorum: `PENDING_MAX`, or as many as commit in `PENDING_US` if that is
@@ -134,6 +137,8 @@ class Batcher:
         self._touched: dict[int, LogView] = {}
         self._checking: tuple[RequestContext, Generator[None, None, list[CheckedEvents]]] | None = None
         """The queued append that is being validated in steps."""
+        self._until_huge = 0
+        """After this many more appends are drained, the queue has none of `HUGE_BYTES`."""
         self._on_held: Callable[[int], None] | None = None
         """Set while appends are held."""
         self._held_bytes = 0
@@ -155,6 +160,8 @@ class Batcher:
         except QueueFull as error:
             self._responder.refuse(context, error)
         else:
+            if _size_of(context) >= HUGE_BYTES:
+                self._until_huge = len(self._queue)
             self._driver.schedule()
 
     def propose_queued(self) -> bool:
@@ -169,12 +176,13 @@ class Batcher:
         if self._queue.is_empty or self._on_held is not None:
             return False
         slots = self._free_slots()
-        at_once, budget_us, shared = DRAIN_AT_ONCE, RUN_US, self._scheduler.has_many_users()
-        if shared:
-            at_once, budget_us = 1, SHARED_RUN_US
-            if slots > 0 and (large := self._large_next()) is not None:
-                self._check_some(large)
-                return True
+        shared = self._scheduler.has_many_users()
+        budget_us, large_bytes = (SHARED_RUN_US, CHECKED_APART_BYTES) if shared else (RUN_US, HUGE_BYTES)
+        singly = shared or self._until_huge > 0
+        at_once = 1 if singly else DRAIN_AT_ONCE
+        if singly and slots > 0 and (large := self._large_next(large_bytes)) is not None:
+            self._check_some(large, budget_us)
+            return True
         self._checking = None
         contexts = self._queue.drain(min(slots, at_once)) if slots > 0 else []
         if not contexts:
@@ -191,9 +199,10 @@ class Batcher:
                     self._decide(context)
             self._now = self._now_us()
             slots = self._free_slots()
-            if self._now >= end or slots <= 0 or (shared and self._large_next() is not None):
+            if self._now >= end or slots <= 0 or (singly and self._large_next(large_bytes) is not None):
                 break
             contexts = self._queue.drain(min(slots, at_once))
+        self._until_huge = max(0, self._until_huge - drained)
         for backlog in self._open:
             self._propose_open(backlog, self._timestamp_us)
         self._open.clear()
@@ -201,18 +210,16 @@ class Batcher:
         self._rate.served(drained - proposed, self._responder.unanswered(), self._now)
         return slots > 0 and len(self._queue) > 0
 
-    def _large_next(self) -> RequestContext | None:
+    def _large_next(self, large_bytes: int) -> RequestContext | None:
         """The next append in the queue, if it is large, not yet validated, and for a partition led here."""
         context = self._queue.peek()
         if context is None or context.reply is None or context.checked is not None:
             return None
-        request = context.request
-        assert isinstance(request, AppendRequest)
-        if sum([part.size for part in request.parts]) < CHECKED_APART_BYTES:
+        if _size_of(context) < large_bytes:
             return None
         return context if self._replica.is_leader(context.partition) else None
 
-    def _check_some(self, context: RequestContext) -> None:
+    def _check_some(self, context: RequestContext, budget_us: int) -> None:
         """Validate a large append for one time slice."""
         if self._checking is None or self._checking[0] is not context:
             request, is_system = (
@@ -221,7 +228,7 @@ class Batcher:
             )
             assert isinstance(request, AppendRequest)
             self._checking = context, check_append_in_steps(request, self._limits, is_system=is_system)
-        steps, end = self._checking[1], self._now_us() + SHARED_RUN_US
+        steps, end = self._checking[1], self._now_us() + budget_us
         try:
             while self._now_us() < end:
                 next(steps)
@@ -524,6 +531,15 @@ class Batcher:
         elif context.reply is not None:
             context.checked_to = checked_to
             self.submit(context)
+
+
+def _size_of(context: RequestContext) -> int:
+    """The size of an append's unpacked events, or its memory if that is more."""
+    request, size = context.request, 0
+    assert isinstance(request, AppendRequest)
+    for part in request.parts:
+        size += size_of(part.chunks)
+    return size if size > context.size else context.size
 
 
 def _discard(outcome: object) -> None:
