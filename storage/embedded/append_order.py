@@ -67,8 +67,8 @@ class AppendOrder:
 
 
 class PartitionTurns:
-    """Queues the appends of a partition behind one whose condition takes several steps to decide. A gate
-    cannot do that, because later appends may have passed it by the time that is known."""
+    """Queues the appends of a partition behind one that takes several steps to decide. A gate cannot do
+    that, because later appends may have passed it by the time that is known."""
 
     def __init__(self) -> None:
         self.busy: dict[int, asyncio.Lock] = {}

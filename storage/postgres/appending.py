@@ -149,6 +149,8 @@ class Appending:
     """The tag number up to which no event matches the condition."""
     history: int = ORIGIN
     """The id of the schema's history."""
+    server_us: int = 0
+    """The server's time. A delay counts from it if this process's clock is behind."""
 
     async def run(self, connection: Any) -> AppendResult:
         """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
@@ -220,7 +222,7 @@ class Appending:
         if isinstance(decision, NewAppend):
             timestamp_us = time_of_append(self.partition, given_us, newest_us, self.clock_us(), after_us)
         if may_change_timers(self.request):
-            decision = with_timers(self.request, decision, log, timestamp_us)
+            decision = with_timers(self.request, decision, log, max(timestamp_us, self.server_us))
         match decision:
             case Unfinished():
                 raise LongSearch

@@ -10,6 +10,7 @@ The outcome of an append after a failure::
     the connection is lost while COMMIT is in flight   OutcomeUnknown: retry with the same event ids
     deadlock or serialization failure                  tried TRIES times, then Overloaded: no effect
     no free connection within `acquire_timeout_s`      Overloaded: no effect
+    earlier appends to the partition take that long    Overloaded: no effect
     a statement or lock exceeds `statement_timeout_s`  Overloaded: rolled back
     the server is a standby, or read-only              Unavailable: no effect
     the server's disk is full                          DiskFull: rolled back; reads still work
@@ -31,6 +32,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from allsource.config.schema import Limits
+from allsource.storage.embedded.append_order import PartitionTurns
 from allsource.storage.embedded.scavenging import DEDUPLICATION_WINDOW_S, Run, ScavengeResult
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
@@ -146,6 +148,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
             durability=durability,
         )
         self._scavenging = Scavenging(self._pool, self.target, self._policies, self._expire)
+        self._turns, self._turn_timeout_s = PartitionTurns(), acquire_timeout_s
+        """Connections reach a partition's lock in any order, so this process's appends queue here."""
         self._founding: Lineage = ()
         self._has_label_tables = False
         """Whether the schema is known to have them. Another process may add them at any time."""
@@ -185,6 +189,21 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
+        try:
+            async with asyncio.timeout(self._turn_timeout_s) as waiting, self._turns.take(partition):
+                waiting.reschedule(None)
+                return await self._append_in_turn(partition, request, checked)
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+            raise Overloaded(
+                f"{self.target.description}: the earlier appends to partition {partition} did not finish"
+                f" within {self._turn_timeout_s:g} s"
+            ) from None
+
+    async def _append_in_turn(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
         appending = Appending(
             partition, request, checked, self._clock_us, self._scavenger.window_start_us()
         )
@@ -193,6 +212,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
             self._has_label_tables = True
         appending.has_label_tables = self._has_label_tables
         appending.history = current_history(self._founding)
+        if request.timestamp_us is None and any(timer.is_delay for timer in request.timers):
+            appending.server_us = await self._server_us()
 
         async def delete(connection: Any) -> AppendResult:
             await allow_deletions(connection, self.target)  # a rejection rolls the migration back too
@@ -238,8 +259,11 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """Any process fires the timers of all, so its clock counts only as far as the server's agrees."""
         if not await self._has_timers_table():
             return 0
+        return min(await self._server_us(), self._clock_us())
+
+    async def _server_us(self) -> int:
         ((moment,),) = await self._pool.fetch("SELECT clock_timestamp()")
-        return min(self._clock_us(), as_microseconds(moment))
+        return as_microseconds(moment)
 
     async def _due_timers(self, now_us: int) -> AsyncGenerator[QueuePage, None]:
         if self._has_label_tables:

@@ -50,6 +50,14 @@ class ConditionContract:
 
     # -- conditions
 
+    async def test_concurrent_appends_are_decided_in_call_order(
+        self, events: EventStreamRepository
+    ) -> None:
+        never = Condition([Match(types=["Never"])])
+        appends = [events.append(A, new(), n, fail_if=None if n % 2 else never) for n in range(40)]
+        results = await asyncio.gather(*appends)
+        assert [result.streams[0].last_version for result in results] == list(range(1, 41))
+
     async def test_a_number_of_another_history_is_detected(self, events: EventStreamRepository) -> None:
         await events.append(A, new())
         page = await events.read_tag("term", query=[])

@@ -123,3 +123,13 @@ async def test_a_process_whose_clock_is_ahead_fires_nothing_early_in_postgres(po
         await events._firing._round(await events._firing._now_us())
         assert len(await after_firing(events, "a", "hour")) == 1
         assert await names(events, "b") == ["hour"]
+
+
+async def test_a_delay_from_a_process_whose_clock_is_behind_is_not_shortened_in_postgres(postgres_url):
+    async with open_repository(postgres_url) as events:
+        true_us = events._clock_us
+        events._clock_us = lambda: true_us() - 86_400 * 10**6
+        began_us = true_us()
+        await events.append("a", [], timers=[timer("hour", timedelta(hours=1))])
+        (pending,) = await events.timers("a")
+        assert pending.due.timestamp() * 1e6 >= began_us + 3600 * 10**6

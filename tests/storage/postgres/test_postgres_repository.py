@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -61,7 +62,8 @@ class PostgresRepositoryBackend:
 
     def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
         made = PostgresEventStreamRepository(self._url, limits=limits)
-        made._clock_us = clock or made._clock_us
+        if clock is not None:
+            made._clock_us, made._server_us = clock, AsyncMock(side_effect=clock)
         return made
 
     async def kill(self, events: EventStreamRepository) -> EventStreamRepository | None:
