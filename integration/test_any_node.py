@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import uuid
 from typing import Any
 
@@ -136,3 +138,16 @@ async def test_leaders_are_spread_evenly(clusters: Clusters, nodes: int, each: l
 def test_free_ports_are_different_and_free() -> None:
     ports = free_ports(16)
     assert len(set(ports)) == 16
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the abstract socket namespace")
+def test_another_process_is_not_given_a_port_whose_node_has_yet_to_start() -> None:
+    (mine,) = free_ports(1)
+    program = f"""
+import itertools, random
+from allsource.cli.control.ports import free_ports
+candidates = itertools.chain([{mine}], itertools.count(10_000))
+random.SystemRandom.randint = lambda *_: next(candidates)
+print(*free_ports(1))
+"""
+    assert int(subprocess.check_output([sys.executable, "-c", program])) != mine

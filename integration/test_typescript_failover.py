@@ -122,7 +122,6 @@ async def test_appends_a_subscription_and_a_mixed_group_outlast_a_node_and_a_wor
         stored = sorted([(e.stream, e.version, e.json()) async for e in client.scan(prefix="order-")])
 
     assert cluster.nodes["n1"].exit_status == -signal.SIGKILL
-    assert report["kill"]["inUse"] == [urls[0], urls[0]]
     assert 0 < report["kill"]["delivered"] < EVENTS
     assert 0 < report["kill"]["acknowledged"] < EVENTS
     assert urls[0] in report["failures"]["writer"]

@@ -8,14 +8,26 @@ const WRITERS = 50;
 const STREAMS_OF_WRITER = 4;
 
 const report = { acknowledged: [], delivered: [], failures: { writer: [], subscriber: [] } };
-const connect = (role) => new Client({ urls, timeoutMs, onRetry: (_, url) => report.failures[role].push(url) });
+
+// Until the kill, only the first node can be reached, so that the clients return to it after a slow answer.
+async function fetchFromReachable(url, init) {
+  if (report.kill || url.startsWith(`${urls[0]}/`)) return fetch(url, init);
+  throw new TypeError("fetch failed");
+}
+
+function connect(role) {
+  const onRetry = (_, url) => report.kill && report.failures[role].push(url);
+  return new Client({ urls, timeoutMs, fetch: fetchFromReachable, onRetry });
+}
+
 const [writer, subscriber] = [connect("writer"), connect("subscriber")];
 
 function killOnce() {
   const [acknowledged, delivered] = [report.acknowledged.length, report.delivered.length];
   if (report.kill || acknowledged < killAfter || delivered === 0) return;
+  if (writer.url !== urls[0] || subscriber.url !== urls[0]) return;
   process.kill(pid, "SIGKILL");
-  report.kill = { acknowledged, delivered, inUse: [writer.url, subscriber.url] };
+  report.kill = { acknowledged, delivered };
 }
 
 // Half of the writers send no expected version, so only the ids can prevent a second copy.
