@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -20,6 +21,15 @@ from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001")))
 """For seconds, milliseconds, microseconds and nanoseconds: the lowest number that is taken as a Unix time
 in that unit, and the microseconds in it. Each covers the years 1973 to 5138."""
+_DIGIT_FORMATS = {
+    12: ("%Y%m%d%H%M", "%d%m%Y%H%M", "%m%d%Y%H%M", "%y%m%d%H%M%S"),
+    14: ("%Y%m%d%H%M%S",),
+    15: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
+    17: ("%Y%m%d%H%M%S%f",),
+    18: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
+}
+"""By their length, the dates without separators that resemble a Unix time."""
+_ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
 _USUAL_NAMES = {
     "stream": ("stream(id|name)?", "(aggregate|entity|originator)id", "subject|key", "(?!event).+id"),
     "type": ("(event)?type", "event(name)?", "kind|action|topic|name|status", ".+type"),
@@ -78,7 +88,32 @@ def _in_iso_format(fields: Fields, time_format: str) -> bytes:
         moment = datetime.strptime(text, time_format)
     except (ValueError, re.error) as error:
         raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}") from None
+    if moment.tzinfo is None and (zone := _zone_name(text, time_format)) not in ("", "UTC", "GMT"):
+        raise InvalidRequest(
+            f"the zone {zone} in {shown_json(raw)} has no defined offset. Replace it with the offset, such"
+            " as +0200, and read that with %z in --time-format"
+        )
     return json.dumps(moment.replace(tzinfo=moment.tzinfo or UTC).isoformat()).encode()
+
+
+def _zone_name(text: str, time_format: str) -> str:
+    """The zone that `%Z` reads or that the format spells out, both of which `strptime` ignores."""
+    if "%Z" in time_format:
+        return (time.strptime(text, time_format).tm_zone or "").upper()
+    spelled = _ZONE_NAME.search(re.sub("%.", " ", time_format))
+    return spelled[0] if spelled else ""
+
+
+def _date_format_of(text: str) -> str | None:
+    """The format in which these digits are a date. No Unix time from 1980 to 2500 is taken for one."""
+    if not text.isdigit() or text >= "315":
+        return None
+    for time_format in _DIGIT_FORMATS.get(len(text), ()):
+        with suppress(ValueError):
+            moment = datetime.strptime(text, time_format)
+            if 1970 <= moment.year < 2100 and moment.strftime(time_format).startswith(text):
+                return time_format
+    return None
 
 
 def suggest_options(fields: Fields, given: Mapping[str, str]) -> str:
@@ -93,8 +128,8 @@ def suggest_options(fields: Fields, given: Mapping[str, str]) -> str:
             if path not in chosen.values() and re.fullmatch(pattern, re.sub("[^a-z]", "", path.lower()))
         )
         chosen.setdefault(key, next(matches, ""))
-    stream, type_, time = (shlex.quote(chosen[key] or "FIELD") for key in _USUAL_NAMES)
-    keeps_times = f" (and --time {time} to keep the times)" if chosen["timestamp"] else ""
+    stream, type_, when = (shlex.quote(chosen[key] or "FIELD") for key in _USUAL_NAMES)
+    keeps_times = f" (and --time {when} to keep the times)" if chosen["timestamp"] else ""
     return printable(
         f"To read another program's data, pass --stream {stream} --type {type_}{keeps_times}. The fields"
         f" are {', '.join(path[:40] for path in paths[:20]) or 'missing'}"
@@ -126,6 +161,11 @@ def time_in(fields: Fields, key: str) -> int:
         )
     raw = fields[key]
     text = string_in(fields, key) if raw[:1] == b'"' else raw.decode()
+    if time_format := _date_format_of(text.strip()):
+        raise InvalidRequest(
+            f"the time {shown_json(raw)} can be a date or a Unix time. For a date, pass --time with a"
+            f" --time-format such as '{time_format}'. For a Unix time, add .0 to the number"
+        )
     try:
         number = Decimal(text)
         time_us = next((int(number * unit) for low, unit in _UNITS if low <= number < 1000 * low), 0)

@@ -1,5 +1,6 @@
 """`allsource import` with original times, and with the JSON of other programs."""
 
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -110,6 +111,50 @@ def test_a_time_is_a_text_or_a_unix_time_in_any_unit(raw):
 def test_an_ambiguous_or_impossible_time_is_rejected(raw):
     with pytest.raises(InvalidRequest):
         time_in({"t": raw.encode()}, "t")
+
+
+@pytest.mark.parametrize(
+    "digits", ["202103040506", "150320210506", "210304050607", "20210304050607", "20210304050607000"]
+)
+def test_digits_that_can_be_a_date_need_the_format_that_the_error_names(cli, digits):
+    text = lines(event(0, timestamp=int(digits)))
+    status, printed = cli.load(text, "--keep-times")
+    assert (status, cli.events()) == (1, [])
+    time_format = printed.split("such as '")[1].split("'")[0]
+    assert cli.load(text, "--time", "timestamp", "--time-format", time_format)[0] == 0
+    assert [(one.timestamp.year, one.timestamp.month) for one in cli.events()] == [(2021, 3)]
+
+
+@pytest.mark.parametrize("raw", [b"202103040506.0", b"990304050607", b"202199999999"])
+def test_an_early_unix_time_in_milliseconds_is_still_read(raw):
+    assert time_in({"t": raw}, "t") == float(raw) * 1000
+
+
+@pytest.fixture
+def in_central_europe(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("in_central_europe")
+@pytest.mark.parametrize(
+    ("zone", "code", "hours"),
+    [
+        ("CET", "%Z", []),
+        ("PST", "PST", []),
+        ("UTC", "%Z", [5]),
+        ("GMT", "GMT", [5]),
+        ("+0100 CET", "%z %Z", [4]),
+    ],
+)
+def test_the_name_of_another_zone_is_not_taken_for_utc(cli, zone, code, hours):
+    text = lines(event(0, at=f"2021-03-04 05:06 {zone}"))
+    status, printed = cli.load(text, "--time", "at", "--time-format", f"%Y-%m-%d %H:%M {code}")
+    assert [one.timestamp.hour for one in cli.events()] == hours
+    assert (status, "%z" in printed) == ((0, False) if hours else (1, True))
 
 
 def test_sorting_keeps_the_order_of_equal_times_and_a_repeated_import_adds_nothing(cli):
