@@ -6,7 +6,8 @@
 - `sections` reads and writes export files, plain or zstd.
 - `parquet` writes an export as Parquet files.
 - `source` reads a file or a pipe as text, with bounded read-ahead. `csv_rows` converts CSV to JSON (pure).
-- `sorting` orders the input by time.
+- `sorting` orders the input by time, and `checking` checks it before the first write.
+- `causes` stores an export in the order of causes and effects.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
 - `foreign` finds the stream, type and time in other programs' objects (pure).
 - `storing` appends imported events in order, once, at their original versions.

@@ -25,24 +25,25 @@ class Completeness:
         self.events = 0
         """The number of events in the current export."""
         self._deletions = 0
-        self._is_whole = True
+        self.is_whole = True
+        """Whether the input could end here."""
 
     def header(self) -> None:
         """Another export begins."""
-        if not self._is_whole:
+        if not self.is_whole:
             raise _cut_off("another export begins here, but the previous one")
-        self.in_export, self.events, self._deletions, self._is_whole = True, 0, 0, False
+        self.in_export, self.events, self._deletions, self.is_whole = True, 0, 0, False
 
     def event(self, count: int = 1) -> None:
         self.events += count
-        self._is_whole = not self.in_export
+        self.is_whole = not self.in_export
 
     def deletion(self) -> None:
         self._deletions += 1
-        self._is_whole = not self.in_export
+        self.is_whole = not self.in_export
 
     def timer(self) -> None:
-        self._is_whole = not self.in_export
+        self.is_whole = not self.in_export
 
     def agrees_with(self, end: SectionEnd) -> bool:
         """Whether no line before this one is missing."""
@@ -64,11 +65,11 @@ class Completeness:
                 f"the export's deletion lines up to this one number {end.deletions:,}, but the input has"
                 f" {self._deletions:,}. If you removed or added lines on purpose, {_PARTIAL}"
             )
-        self._is_whole = not end.continues
+        self.is_whole = not end.continues
 
     def end(self) -> None:
         """The input has ended."""
-        if not self._is_whole:
+        if not self.is_whole:
             raise _cut_off("the input ends here, but the export")
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
 from itertools import count, repeat
 
@@ -62,7 +63,8 @@ _Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
 
 class EventReader:
     """Reads the events of one input, in order. `repeated` counts the events that it listed again.
-    `warn` is called once for each way in which the input may not mean what is stored."""
+    `warn` is called once for each way in which the input may not mean what is stored. With
+    `dates_exports`, an export's events have their original times, if readable, without `keep_times`."""
 
     def __init__(
         self,
@@ -70,14 +72,17 @@ class EventReader:
         *,
         names: FieldNames | None = None,
         keep_times: bool = False,
+        new_times: bool = False,
+        dates_exports: bool = False,
     ) -> None:
         self.repeated = 0
         self._warn = warn
         self._names = names
         self._keep_times = keep_times
+        self._dates_exports = dates_exports
         self._has_reported_labels = False
         self._unreported = dict(_NOT_STORED)
-        if keep_times:
+        if keep_times or new_times:
             del self._unreported["timestamp"]
         self._versions: dict[str, int] | None = {}
         """The last version of recent streams; None once a wrong order was reported."""
@@ -114,6 +119,9 @@ class EventReader:
             _with_erasure(fields), id_ or self._derived_id(stream, fields), was_stored=in_export
         )
         parsed = Stored(stream, _version(fields), event, record.place, self._time_in(fields, "timestamp"))
+        if in_export and self._dates_exports:
+            with suppress(InvalidRequest):
+                parsed = parsed._replace(timestamp_us=time_in(fields, "timestamp"))
         if "labels" in fields:
             parsed = parsed._replace(labels=_labels(fields))
         if "position" not in fields:
@@ -144,7 +152,7 @@ class EventReader:
             if any(labels_of("labels", labels) != labels for labels in set(lines.labels)):
                 return None
             times = dict.fromkeys(lines.timestamps, 0)
-            if self._keep_times:
+            if self._keep_times or self._dates_exports:
                 times = {
                     timestamp: time_in({"timestamp": json.dumps(timestamp).encode()}, "timestamp")
                     for timestamp in times

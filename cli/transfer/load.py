@@ -15,6 +15,8 @@ checked against its stream.
 
 In an export of whole streams, a gap in a stream's versions means that the earlier versions were deleted,
 unless somebody removed lines. What follows a gap is stored only when the section's end has confirmed that.
+
+An export that gets new times waits in a `CausalOrder` until it has ended, so its mark moves only then.
 """
 
 from __future__ import annotations
@@ -22,12 +24,14 @@ from __future__ import annotations
 import asyncio
 import codecs
 import os
+import stat
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from io import BufferedReader
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -38,9 +42,12 @@ from allsource.cli.loop import run_loop
 from allsource.cli.output import note, say
 from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.causes import CausalOrder
+from allsource.cli.transfer.checking import OUT_OF_ORDER, InputCheck, TimeDecreases, advice, newest_times
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.csv_rows import as_json
 from allsource.cli.transfer.deletions import InputStreams, Removal
+from allsource.cli.transfer.destination import Destination
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.foreign import FieldNames
 from allsource.cli.transfer.lines import (
@@ -66,6 +73,9 @@ from allsource.storage.model.printable import pluralize
 
 _HELD_BYTES_MAX = 1 << 30
 """The limit for the lines after a gap that wait for a section end. No section is that large."""
+_PAUSE_S = 1.0
+"""If a pipe is silent for this long after a finished export, the export is stored. More runs may follow."""
+_MANY_TIMES = 20_000
 
 
 def _text_encoding(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
@@ -103,6 +113,8 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 )
 @click.option("--time-format", metavar="FORMAT", help="How --time is written, such as '%d.%m.%Y %H:%M'.")
 @click.option("--sort", is_flag=True, help="Sort the whole input by time first. Implies --keep-times.")
+@click.option("--new-times", is_flag=True, help="Store with new times, but with the ids that --time gives.")
+@click.option("--unordered", is_flag=True, help="Store an export faster. Effects may precede causes.")
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
 def load(
     target: Target,
@@ -120,6 +132,8 @@ def load(
     time_format: str | None,
     sort: bool,
     encoding: str | None,
+    new_times: bool = False,
+    unordered: bool = False,
 ) -> int:
     """Import events from an export, other JSON, or CSV.
 
@@ -132,7 +146,8 @@ def load(
     Events keep their ids, types, data, metadata, labels and order, and by default get new timestamps.
     Exported events keep their versions if their stream was empty. The export's deletions are applied, which
     needs the role delete. The import is idempotent, also without ids: if it was interrupted or the file has
-    grown, run it again.
+    grown, run it again. A file is checked before the first write. An export is stored in the order of its
+    original times, so that causes stay before their effects.
 
     The export's pending timers are set last, and those that are overdue then fire. The cluster that made
     the export keeps its own.
@@ -149,9 +164,12 @@ def load(
     paths = {key: path for key, path in given.items() if path is not None}
     if time_format is not None and time is None:
         raise click.UsageError("--time-format needs --time, which names the field")
+    if sort and new_times:  # a late row in a file that has grown would change the ids of stored events
+        raise click.UsageError("--sort keeps the times, so it cannot be combined with --new-times")
     keep_times = keep_times or sort or time is not None
     if paths and keep_times:
         paths.setdefault("timestamp", "timestamp")
+    keep_times = keep_times and not new_times
     command = Import(
         behind=behind,
         again=again,
@@ -160,6 +178,8 @@ def load(
         skip_deleted=skip_deleted,
         skip_timers=skip_timers,
         keep_times=keep_times,
+        new_times=new_times,
+        unordered=unordered,
         sort=sort,
         encoding=encoding,
         names=FieldNames(paths, time_format) if paths else None,
@@ -173,11 +193,6 @@ def load(
         finally:
             command.close()
             command.report_versions()
-    if not keep_times and command.has_spread_an_export:
-        note(
-            "allsource: the events got new timestamps, so an ordered reader may get an effect before its"
-            " cause. To keep the order across streams, import into an unused cluster with --keep-times"
-        )
     say(command.summary())
     if (missing := command.missing()) and not skip_deleted:
         raise click.ClickException(missing)
@@ -209,6 +224,8 @@ class Import:
         skip_deleted: bool = False,
         skip_timers: bool = False,
         keep_times: bool = False,
+        new_times: bool = False,
+        unordered: bool = False,
         sort: bool = False,
         encoding: str | None = None,
         names: FieldNames | None = None,
@@ -226,7 +243,13 @@ class Import:
         """Whether the current export comes from this cluster, whose timers are newer than its lines."""
         self._encoding = encoding
         self._columns = tuple(names.paths.values()) if names else ("stream", "type")
-        self._reader = EventReader(_warn, names=names, keep_times=keep_times)
+        self._orders = not (keep_times or unordered)
+        self._reader = EventReader(
+            _warn, names=names, keep_times=keep_times, new_times=new_times, dates_exports=self._orders
+        )
+        self._names = names
+        self._keep_times = keep_times
+        self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
         self._uses_marks = not (partial or keep_times or undelete)
         """Moving a mark gives its partition the current time, and says that the deletions are applied."""
@@ -242,15 +265,12 @@ class Import:
         """Whether there is anything to report."""
         return bool(self.progress.events or any(storing.removed_from for storing in self._storings))
 
-    @property
-    def has_spread_an_export(self) -> bool:
-        """Whether events of an export went to several partitions."""
-        return self._completeness.in_export and any(len(each.written) > 1 for each in self._storings)
-
     def close(self) -> None:
         self.progress.end()
         if self._sorted is not None:
             self._sorted.close()
+        if self._part is not None and self._part.order is not None:
+            self._part.order.close()
 
     def summary(self) -> str:
         """What was done."""
@@ -301,35 +321,88 @@ class Import:
         )
 
     async def run(self, target: Target, file: BufferedReader) -> None:
+        async with target.connect() as client:
+            try:
+                await self._import(client, file)
+            except InvalidRequest as error:
+                if error.details.get("reason") != OUT_OF_ORDER:
+                    raise
+                can_sort = isinstance(error, TimeDecreases) and await self._can_sort(client)
+                remedy = advice(is_sorted=self._sorted is not None, can_sort=can_sort)
+                raise InvalidRequest(f"{error.message}. {remedy}") from None
+
+    async def _can_sort(self, client: Client) -> bool:
+        if self._check is not None:
+            return self._check.can_sort
+        return not any(await newest_times(await _destination(client)))
+
+    async def _check_first(self, client: Client, batches: Iterable[Iterable[Record]]) -> None:
+        """Read the whole input without storing it."""
+        destination = await _destination(client)
+        reader = EventReader(names=self._names, keep_times=self._keep_times)
+        newest = await newest_times(destination) if self._keep_times else []
+        self._check = InputCheck(reader, newest, (await limits_of(client)).event_bytes_max)
+        progress = ProgressLine("checked", "records")
+        try:
+            for batch in batches:
+                progress.passed(self._check.add(batch), None)
+                if self._check.is_done:
+                    break
+                await asyncio.sleep(0)  # for signals and the client's connections
+        finally:
+            progress.end()
+        await self._check.end(destination)
+
+    def _batches(self, file: BufferedReader, bytes_max: int) -> Iterator[Iterable[Record]]:
+        splitter = Splitter(bytes_max)
+        texts = as_json(text_of(file, self._encoding), self._columns, bytes_max, lambda _: None)
+        try:
+            yield from map(splitter.feed, filter(None, texts))
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {splitter.line}: {error.message}") from None
+        yield splitter.feed(b"", last=True)
+
+    async def _import(self, client: Client, file: BufferedReader) -> None:
         readable, loop = asyncio.Event(), asyncio.get_running_loop()
 
         def notify() -> None:
             with suppress(RuntimeError):  # the loop has ended before the file
                 loop.call_soon_threadsafe(readable.set)
 
-        size = os.fstat(file.fileno()).st_size
-        async with target.connect() as client:
-            bytes_max = text_bytes_max(await limits_of(client))
-            splitter = Splitter(bytes_max)
-            source = ReadAhead(
-                as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify
-            )
-            while (text := _taken(source, splitter)) is not None:
-                if text:
-                    await self._receive(client, self._records(splitter, text))
-                    self.progress.passed(
-                        0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None
-                    )
-                else:
-                    await readable.wait()
-                    readable.clear()
-            await self._receive(client, splitter.feed(b"", last=True))
-            for records in self._sorted.batches() if self._sorted else ():
+        status = os.fstat(file.fileno())
+        size = status.st_size
+        bytes_max = text_bytes_max(await limits_of(client))
+        if self._sorted is None and stat.S_ISREG(status.st_mode):
+            start = file.tell()
+            await self._check_first(client, self._batches(file, bytes_max))
+            file.seek(start)
+        splitter = Splitter(bytes_max)
+        source = ReadAhead(as_json(text_of(file, self._encoding), self._columns, bytes_max, _warn), notify)
+        while (text := _taken(source, splitter)) is not None:
+            if text:
+                await self._receive(client, self._records(splitter, text))
+                self.progress.passed(0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
+            else:
+                await self._wait_for(readable)
+        await self._receive(client, splitter.feed(b"", last=True))
+        if self._sorted is not None:
+            await self._check_first(client, self._sorted.batches())
+            for records in self._sorted.batches():
                 await self._take(client, records)
-            if not self._partial:
-                self._check_end(is_blank=splitter.is_blank)
-            if timers := self._sorted or self._part:
-                await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+        if not self._partial:
+            self._check_end(is_blank=splitter.is_blank)
+        await self._store_in_order()
+        if timers := self._sorted or self._part:
+            await self._set_timers(client, timers.timers, self._completeness.events, self._is_own)
+
+    async def _wait_for(self, readable: asyncio.Event) -> None:
+        if self._part is not None and self._part.is_finished:
+            try:
+                await asyncio.wait_for(readable.wait(), _PAUSE_S)
+            except TimeoutError:
+                await self._store_in_order()
+        await readable.wait()
+        readable.clear()
 
     async def _set_timers(self, client: Client, timers: InputTimers, events: int, is_own: bool) -> None:
         """Set the timers of an export that has ended after this many events."""
@@ -389,9 +462,13 @@ class Import:
                 fields = fields_of(record)
                 if self._part is None or "allsource_export" in fields:
                     await self._store()
+                    if self._completeness.is_whole:
+                        await self._store_in_order()
                     ended, events, was_own = self._part, self._completeness.events, self._is_own
                     self._part = await self._begin(client, record)
                     if ended is not None:
+                        if ended.order is not None:
+                            ended.order.close()
                         await self._set_timers(client, ended.timers, events, was_own)
                 if "allsource_export" not in fields:
                     self._read(record, fields, self._part)
@@ -424,6 +501,8 @@ class Import:
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(in_export=header is not None, partial=self._partial)
         part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
+        if header is not None and self._orders:
+            part.order = CausalOrder(header.partitions, partitions)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = _ImportMark(client, header.export, partitions)
@@ -443,6 +522,7 @@ class Import:
                     self._completeness.section_end(end)
                 part.timers.section_end(end)
                 part.ended, part.held_from = _Section.ending(part.size, record.text), None
+                part.is_finished = not end.continues
                 return
             if self._reader.is_timer(fields, in_export=part.header is not None):
                 part.timers.add(record, self._completeness.events)
@@ -493,25 +573,52 @@ class Import:
         if (part := self._part) is None:
             return
         ready = len(part.items) if part.held_from is None else part.held_from
-        items, ended, storing = part.items[:ready], part.ended, part.storing
-        part.items, part.ended = part.items[ready:], None
+        items, part.items = part.items[:ready], part.items[ready:]
         part.held_from = None if part.held_from is None else 0
-        before = _handled(storing)
-        try:
-            await storing.store(items)
-        finally:
-            self.progress.events += _handled(storing) - before
-        if (
-            part.mark is not None
-            and ended is not None
-            and (self._skip_deleted or not storing.deleted.missing)
-        ):
-            await part.mark.move(ended)
+        if part.order is None:
+            ended, part.ended = part.ended, None
+            await self._store_step(part.storing, items)
+            await self._move_mark(part, ended)
+        else:
+            part.order.add(items)
         if part.held_from is not None and part.size - part.held_at > _HELD_BYTES_MAX:
             raise InvalidRequest(
                 f"line {self._last_line}: the export lacks its cursor lines. If you removed them on"
                 " purpose, pass --partial"
             )
+
+    async def _store_in_order(self) -> None:
+        """Store what waits in the causal order, and then move the mark."""
+        if (part := self._part) is None or part.order is None:
+            return
+        if part.order.times > _MANY_TIMES:
+            _warn(
+                f"storing up to {part.order.times:,} appends one after the other, to keep causes before"
+                " their effects. If no reader needs that order, --unordered is much faster"
+            )
+        for steps in part.order.batches():
+            # An earlier run that has stored the last event has stored its causes too.
+            is_repeated = len(steps) > 1 and await part.storing.has(steps[-1][-1])
+            for step in [list(chain.from_iterable(steps))] if is_repeated else steps:
+                await self._store_step(part.storing, step)
+                self.progress.passed(0, None)
+        ended, part.ended = part.ended, None
+        await self._move_mark(part, ended)
+
+    async def _store_step(self, storing: Storing, items: list[Stored | Removal]) -> None:
+        before = _handled(storing)
+        try:
+            await storing.store(items)
+        finally:
+            self.progress.events += _handled(storing) - before
+
+    async def _move_mark(self, part: _Part, ended: _Section | None) -> None:
+        if part.mark and ended and (self._skip_deleted or not part.storing.deleted.missing):
+            await part.mark.move(ended)
+
+
+async def _destination(client: Client) -> Destination:
+    return Destination(client, len((await client.cluster())["partitions"]))
 
 
 def _warn(warning: str) -> None:
@@ -550,6 +657,9 @@ class _Part:
     streams: InputStreams
     whole: bool
     timers: InputTimers
+    order: CausalOrder | None = None
+    is_finished: bool = False
+    """Whether a run of `export` has ended since the last event."""
     mark: _ImportMark | None = None
     imported: _Section | None = None
     """The last section that was imported earlier; None once the reader has passed it."""
@@ -568,6 +678,7 @@ class _Part:
 
     def add(self, item: Stored) -> None:
         """Add an event, after the truncation that a gap before it implies."""
+        self.is_finished = False
         if self.whole and self.streams.skips(item.stream, item.version):
             if self.held_from is None:
                 self.held_from, self.held_at = len(self.items), self.size

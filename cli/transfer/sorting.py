@@ -38,7 +38,7 @@ class SortedInput:
         self._database.execute("CREATE TABLE records (time, line, item, text)")
 
     def add(self, records: Iterable[Record]) -> None:
-        with _explaining_disk_errors():
+        with explaining_disk_errors():
             for record in records:
                 fields = fields_of(record)
                 try:
@@ -75,7 +75,7 @@ class SortedInput:
         return self._reader.time_of(record, fields, in_export=in_export)
 
     def batches(self) -> Iterator[list[Record]]:
-        with _explaining_disk_errors():
+        with explaining_disk_errors():
             if not self._partial:
                 self._completeness.end()
             batch, size, events, deletions = [self._header] if self._header else [], 0, 0, 0
@@ -101,7 +101,7 @@ class SortedInput:
 
 
 @contextmanager
-def _explaining_disk_errors() -> Iterator[None]:
+def explaining_disk_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:

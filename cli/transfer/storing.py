@@ -23,6 +23,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from allsource.cli.output import note
+from allsource.cli.transfer.checking import time_decreases
 from allsource.cli.transfer.deleted import DeletedEvents
 from allsource.cli.transfer.deletions import Removal, Removing
 from allsource.cli.transfer.destination import CALL_S, Destination, StreamMismatch, at_line
@@ -46,7 +47,7 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import is_reserved, partition_of
-from allsource.storage.model.times import as_datetime, rfc3339
+from allsource.storage.model.times import as_datetime
 
 APPEND_EVENTS_MAX = 1000
 """Each event may be for a different stream, and an append names at most 1,024 streams."""
@@ -91,8 +92,6 @@ class Storing:
         skip_deleted: bool = False,
     ) -> None:
         self.new = 0
-        self.written: set[int] = set()
-        """The partitions that got new events."""
         """How many events were stored now, without the `undeleted` ones."""
         self.renumbered = 0
         """How many of those have another version than in the input."""
@@ -145,16 +144,20 @@ class Storing:
         if errors := [error for error in done if error is not None]:
             raise min(errors, key=lambda error: getattr(error, "details", {}).get("line", 0))
 
+    async def has(self, item: Stored | Removal) -> bool:
+        """Whether this is an event that its stream has at its original version."""
+        if isinstance(item, Removal) or not item.version:
+            return False
+        with suppress(AccessDenied):  # the append reports that with its line
+            found, _ = await self._destination.read(item.stream, item.version, 1)
+            return [event.id for event in found] == [item.event.id]
+        return False
+
     def _check_time(self, partition: int, item: Stored) -> None:
         """Reject the whole batch if its times decrease, so that the sorted file can still be imported."""
         before = self._latest.get(partition, item)
         if item.timestamp_us < before.timestamp_us:
-            error = InvalidRequest(
-                f"its time {rfc3339(item.timestamp_us)} is before that of {before.place}, which is also in"
-                f" partition {partition}. Times never decrease in a partition: pass --sort, or"
-                " import the events with new times"
-            )
-            raise at_line(item.place, error)
+            raise time_decreases(partition, before, item)
         self._latest[partition] = item
 
     async def _name_for_reserved(self, stream: str) -> str:
@@ -247,7 +250,6 @@ class Storing:
         if done.duplicate:
             self._known += len(events)
             return
-        self.written.add(done.partition)
         versions = {stream: first_version - 1 for stream, first_version, _ in done.streams}
         for incoming in events:
             version = versions[incoming.stream] = versions[incoming.stream] + 1

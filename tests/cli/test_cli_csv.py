@@ -97,9 +97,10 @@ def test_the_columns_of_an_event_keep_their_meaning(cli):
 @pytest.mark.parametrize(
     "row", [b"s,T,1,5", b"s,T", b's,T,"cut', b's,T,"a"b', b's,T,"{""a"":"', b",,Total"]
 )
-def test_an_invalid_row_names_its_line_and_the_rows_before_it_are_stored(cli, row):
-    status, printed = cli.load(b'stream,type,data\ns,T,"two\nlines"\n' + row)
-    assert (status, "line 4" in printed, cli.data()) == (1, True, ["two\nlines"])
+def test_an_invalid_row_names_its_line_and_only_a_pipe_stores_the_rows_before_it(cli, row):
+    for load, stored in ((cli.load, []), (cli.pipe, ["two\nlines"])):
+        status, printed = load(b'stream,type,data\ns,T,"two\nlines"\n' + row)
+        assert (status, "line 4" in printed, cli.data()) == (1, True, stored)
 
 
 def test_json_after_a_line_of_text_is_not_taken_for_csv():

@@ -60,6 +60,71 @@ def test_a_time_that_the_partition_cannot_take_is_an_error(cli, seconds, says):
     assert (status, "line 1" in printed, says in printed, cli.data()) == (1, True, True, ["now"])
 
 
+BY_FIELDS = ("--stream", "who", "--type", "what", "--time", "at")
+LONG = [10 + number // 50 for number in range(200)]
+
+
+def rows(*seconds, who="s"):
+    times = [(THEN + timedelta(seconds=one)).isoformat() for one in seconds]
+    return lines(*[{"who": who, "what": "T", "at": at, "note": "x" * 100} for at in times])
+
+
+@pytest.fixture
+def small_batches(monkeypatch):
+    monkeypatch.setattr("allsource.cli.transfer.source._BLOCK", 1000)
+    monkeypatch.setattr("allsource.cli.transfer.source.AHEAD_BYTES_MAX", 1000)
+    monkeypatch.setattr("allsource.cli.transfer.sorting.BATCH_BYTES", 1000)
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("option", ["--sort", "--new-times"])
+def test_a_late_row_is_found_before_the_first_write_and_the_advice_works(cli, option):
+    text = rows(*LONG, 0)
+    status, printed = cli.load(text, *BY_FIELDS)
+    assert (status, "line 201" in printed, option in printed, cli.events()) == (1, True, True, [])
+    assert cli.load(text, *BY_FIELDS, option)[0] == 0
+    assert len(cli.events()) == 201
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("options", [(), ("--sort",)], ids=["plain", "sorted"])
+@pytest.mark.parametrize(
+    "last", [rows(10**10), rows(99, who=""), b'{"who": '], ids=["future", "no stream", "cut off"]
+)
+def test_a_fault_in_the_last_row_changes_nothing(cli, last, options):
+    status, printed = cli.load(rows(*LONG) + last, *BY_FIELDS, *options)
+    assert (status, "line 201" in printed, cli.events()) == (1, True, [])
+
+
+def test_a_file_that_has_grown_by_a_late_row_is_finished_with_new_times(cli):
+    assert cli.load(rows(1, 5), *BY_FIELDS)[0] == 0
+    status, printed = cli.load(rows(1, 5, 3), *BY_FIELDS)
+    assert (status, "--sort" in printed, "--new-times" in printed) == (1, False, True)
+    assert cli.load(rows(1, 5, 3), *BY_FIELDS, "--new-times") == (
+        0,
+        "1 event imported, 2 were there already\n",
+    )
+    assert cli.load(rows(1, 5, 3), *BY_FIELDS, "--new-times", "--sort")[0] == 2
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_a_pipe_that_stops_midway_is_finished_with_new_times(cli):
+    text = rows(*LONG, 0)
+    status, printed = cli.pipe(text, *BY_FIELDS)
+    assert cli.events()
+    assert (status, "--sort" in printed, "--new-times" in printed) == (1, False, True)
+    assert cli.load(text, *BY_FIELDS, "--new-times")[0] == 0
+    assert len(cli.events()) == 201
+
+
+def test_one_partition_in_use_keeps_the_history_out_of_all(cli):
+    assert cli.load(lines(event("now")))[0] == 0
+    text = b"".join(rows(0, who=f"old-{number}") for number in range(100))
+    status, printed = cli.load(text, *BY_FIELDS)
+    assert (status, "never decrease" in printed, "--new-times" in printed) == (1, True, True)
+    assert cli.load(text, *BY_FIELDS, "--new-times") == (0, "100 events imported\n")
+
+
 def test_an_event_without_a_time_is_an_error(cli):
     status, printed = cli.load(lines(event(0)), "--keep-times")
     assert (status, "--time" in printed, cli.events()) == (1, True, [])

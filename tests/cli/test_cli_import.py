@@ -84,9 +84,7 @@ def saved_forms(objects):
 
 def test_an_export_is_the_same_however_it_is_saved(cli, export):
     results = [cli.load(text) for text in saved_forms([json.loads(line) for line in export])]
-    summary, note_on_order = results[0][1].splitlines()
-    assert (results[0][0], summary) == (0, "4 events imported")
-    assert "--keep-times" in note_on_order
+    assert results[0] == (0, "4 events imported\n")
     assert set(results[1:]) == {(0, "0 events imported, 4 were there already\n")}
 
 
@@ -154,11 +152,9 @@ def test_an_error_names_its_line_and_the_corrected_file_adds_the_rest(cli, bad, 
         lines(event(1, id=ID), event(2)),
         lines(event(3), *[event(4, f"o{n}") for n in range(4)]),
     )
-    status, printed = cli.load(before + bad + after)
-    assert status == 1
-    assert "line 3" in printed
-    assert says in printed
-    assert cli.data() == [1, 2]
+    for load, stored in ((cli.load, []), (cli.pipe, [1, 2])):
+        status, printed = load(before + bad + after)
+        assert (status, "line 3" in printed, says in printed, cli.data()) == (1, True, True, stored)
     assert cli.load(before + after)[0] == 0
     assert (cli.data(), cli.data("o0"), cli.data("o1")) == ([1, 2, 3], [4], [4])
 
@@ -264,7 +260,10 @@ def test_a_long_export_is_imported_resumed_and_rejected_at_the_right_line(cli, t
         assert Commands(node, tmp_path, capsys)("export", tmp_path / "long")[0] == 0
     text = (tmp_path / "long").read_bytes()
     line = text.count(b"\n", 0, text.index(b'"data":1700}')) + 1
-    status, printed = cli.load(text.replace(b'"data":1700}', b'"data":1700,"x":1}'))
+    edited = text.replace(b'"data":1700}', b'"data":1700,"x":1}')
+    status, printed = cli.load(edited)
+    assert (status, f"line {line}:" in printed, cli.data()) == (1, True, [])
+    status, printed = cli.load(edited, "--unordered")
     assert (status, f"line {line}:" in printed, cli.data()) == (1, True, list(range(1700)))
     assert cli.load(text)[0] == 0
     status, printed = cli.load(text)

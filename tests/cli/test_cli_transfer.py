@@ -197,7 +197,7 @@ async def test_an_export_resumes_only_with_its_original_options(
         assert sorted(event.json()["n"] for event in await everything(other)) == [1, 3, 5, 7, 9]
 
 
-async def test_a_line_that_cannot_be_read_is_named_and_those_before_it_are_stored(
+async def test_a_line_that_cannot_be_read_is_named_and_nothing_is_stored(
     tmp_path: Path, target: Target, other: Target
 ) -> None:
     file = tmp_path / "all.jsonl"
@@ -207,9 +207,9 @@ async def test_a_line_that_cannot_be_read_is_named_and_those_before_it_are_store
     file.write_bytes(b"".join([*lines[:6], b"{}\n", *lines[6:]]))
     with pytest.raises(InvalidRequest, match="line 7: "):
         await imported(other, file)
-    assert len(await everything(other)) == 4
+    assert not await everything(other)
     file.write_bytes(b"".join(lines))
-    assert await imported(other, file) == "6 events imported, 4 were there already"
+    assert await imported(other, file) == "10 events imported"
 
 
 async def test_lines_of_other_programs_are_accepted(tmp_path: Path, target: Target) -> None:

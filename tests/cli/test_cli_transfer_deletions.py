@@ -225,7 +225,7 @@ def test_deletions_keep_the_times_of_later_events_importable(source, target):
 def test_an_invalid_deletion_names_its_line(target, deletion):
     target.write([*plain(1), {"deletion": {"stream": "s", **deletion}}])
     assert "line 2: " in target.load(status=1)
-    assert target.data("s") == {1: 1}
+    assert target.state("s") is None
 
 
 # -- the deletions of the target

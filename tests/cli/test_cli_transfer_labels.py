@@ -71,7 +71,7 @@ def test_a_csv_cell_has_the_labels_as_an_array(cli):
 )
 def test_invalid_labels_stop_the_import_at_their_line(cli, line):
     status, printed = cli.load(lines(event(0), line))
-    assert (status, "line 2" in printed, cli.data()) == (1, True, [0])
+    assert (status, "line 2" in printed, cli.data()) == (1, True, [])
 
 
 def test_a_line_that_repeats_an_id_with_other_labels_is_an_error(cli):

@@ -786,8 +786,8 @@ async def import_csv(world: World) -> None:
 
 @step(1, keep_times=YES_NO)
 async def migrate(world: World, keep_times: bool = False) -> None:
-    """Move to a new cluster by export and import. Streams keep their versions and deletions. Causes stay
-    before their effects only with the original times."""
+    """Move to a new cluster by export and import. Streams keep their versions and deletions, and causes
+    stay before their effects."""
     only_if(world.model.events and not (keep_times and world.model.may_be_postdated))
     if len({event.id for event in world.model.events.values()}) < len(world.model.events):
         world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice
@@ -800,7 +800,8 @@ async def migrate(world: World, keep_times: bool = False) -> None:
     for event in model.events.values():
         event.position = found.get(event.key, 0)
         if not keep_times:
-            event.time_us, event.step, event.is_effect, event.cause = world.now_us(), world.step, False, b""
+            event.time_us, event.step, event.is_effect = world.now_us(), world.step, False
+            event.cause = b"" if old.may_be_postdated else event.cause
     world.seen["migration with deletions"] += any(event.deleted for event in model.events.values())
     await restart_members(world, running)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -26,6 +28,15 @@ class Commands:
     def load(self, text, *options):
         self.file.write_bytes(text)
         return self("import", self.file, *options)
+
+    def pipe(self, text, *options):
+        """Like `load`, from an input that can be read only once."""
+        os.mkfifo(pipe := self.file.with_name("pipe"))
+        with ThreadPoolExecutor(1) as writer:
+            writer.submit(pipe.write_bytes, text)
+            result = self("import", pipe, *options)
+        pipe.unlink()
+        return result
 
     def events(self, stream="s"):
         with self.node.blocking_client() as client:
