@@ -184,7 +184,7 @@ class EventReader:
 
     def is_timer(self, fields: Fields, *, in_export: bool) -> bool:
         """Whether an object is a timer line."""
-        return fields.keys() == {"timer"} and (in_export or self._names is None)
+        return fields.keys() in ({"timer"}, {"ended_timers"}) and (in_export or self._names is None)
 
     def _time_in(self, fields: Fields, key: str) -> int:
         return time_in(fields, key) if self._keep_times else 0

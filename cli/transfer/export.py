@@ -22,6 +22,7 @@ from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.lines import (
     DeletionCursor,
     DeletionLine,
+    EndedTimersLine,
     Header,
     SectionEnd,
     TimerLine,
@@ -42,7 +43,7 @@ from allsource.cli.transfer.sections import (
     what_is_in,
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
-from allsource.cli.transfer.timers import digest_of, pending_at, without_cancelled
+from allsource.cli.transfer.timers import ExportedTimers, digest_of, pending_at, without_removed
 from allsource.client import Client, Event, StoredBatch, Subscription
 from allsource.node.admission.redaction import HIDDEN_STREAM
 from allsource.storage.model.errors import AccessDenied, HistoryChanged, InvalidRequest
@@ -208,6 +209,7 @@ class Export:
         """How many of the selected timers are pending."""
         self._timers_digest = ""
         """Of the timer lines with which the file ends."""
+        self._ended_cursor: dict[int, int] = {}
         self._selection = selection
         self._start = start
         self._what = what
@@ -235,6 +237,7 @@ class Export:
                     self._count, self._deletions = existing.mark.count, existing.mark.deletions
                     self._deletion_cursor = dict(existing.mark.deletion_cursor)
                     self._timers_digest = existing.mark.timers_digest
+                    self._ended_cursor = existing.mark.ended_timers_cursor
                     sink = ResumedSink(path, file, existing.size)
                     await self._write(client, header, events, now, sink, is_open=existing.mark.continues)
 
@@ -406,7 +409,7 @@ class Export:
                         self.written += len(exported)
                         write(text, is_last=not now.missing(cursor))
                     numbers = now.numbers_in(cursor)
-                    pending = await pending_at(client, self._selection, numbers)
+                    pending = await pending_at(client, self._selection, numbers, self._ended_cursor)
                     if not pending.unfinished:
                         break
                     now.ends.update({source: numbers[source] + 1 for source in pending.unfinished})
@@ -427,30 +430,35 @@ class Export:
                     )
             except AccessDenied:
                 note(_DELETIONS_DENIED)
-            removed.intersection_update(timer.stream for timer in pending.timers)
-            timers = await without_cancelled(client, pending.timers, removed)
+            pending = await without_removed(client, pending, removed, header.partitions)
         except asyncio.CancelledError:
             if is_open:
                 sink.end_section(self._section_end(cursor, continues=True))
             raise
         finally:
             self.progress.end()
-        text, self.timers = b"".join(other_bytes(TimerLine.of(timer)) for timer in timers), len(timers)
-        if is_open or digest_of(text) != self._timers_digest:
+        self._end_run(sink, cursor, pending, is_open=is_open)
+
+    def _end_run(self, sink: Sink, cursor: str, found: ExportedTimers, *, is_open: bool) -> None:
+        """Write the timers and the closing line, unless the file is up to date."""
+        text = b"".join(other_bytes(TimerLine.of(timer)) for timer in found.timers)
+        self.timers, digest = len(found.timers), digest_of(text)
+        if is_open or found.ended or digest != self._timers_digest:
+            self._ended_cursor = self._ended_cursor | found.indexes
             end = self._section_end(cursor, continues=False)
-            sink.write(text)
-            sink.end_section(
-                msgspec.structs.replace(end, timers=len(timers), timers_digest=digest_of(text))
-            )
+            end.timers, end.timers_digest, end.ended_timers_count = self.timers, digest, len(found.ended)
+            sink.write(b"".join(other_bytes(EndedTimersLine(each)) for each in found.ended) + text)
+            sink.end_section(end)
 
     def _section_end(self, cursor: str, *, continues: bool) -> SectionEnd:
-        return SectionEnd.at(
+        end = SectionEnd.at(
             cursor,
             self._count,
             continues=continues,
             deletions=self._deletions,
             deletion_cursor=self._deletion_cursor,
         )
+        return msgspec.structs.replace(end, ended_timers_cursor=self._ended_cursor)
 
 
 def _is_system_event(event: Event) -> bool:

@@ -18,7 +18,8 @@ An event with labels has `"labels":[...]`. An erased event has `"erased":true`, 
 A `DeletionLine` says what was removed from a stream so far. Each run of `export` writes these after its
 events. A gap in the versions of a stream therefore comes before the line that explains it.
 
-A `TimerLine` is a pending timer. Each run writes all of them last (`timers`).
+A `TimerLine` is a pending timer. Each run writes all of them last (`timers`). Before them, an
+`EndedTimersLine` says which timers of a stream have fired or were cancelled.
 
 The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
 The cursor ends in `...` if the export was not finished there.
@@ -43,6 +44,7 @@ from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.json_text import all_json
 from allsource.storage.model.partition import check_stream_id, tag_of
+from allsource.storage.model.timers import NameKeys, SettingKeys
 from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
@@ -139,6 +141,20 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
         return cls(TimerFields(timer.stream, timer.name, due, Raw(_encode(event)), timer.labels))
 
 
+class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """What a stream remembers of its timers that are no longer pending (`FiredTimers`)."""
+
+    stream: str
+    fired: NameKeys
+    history: SettingKeys
+
+
+class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):
+    """It replaces the earlier lines of its stream."""
+
+    ended_timers: EndedTimers
+
+
 DeletionCursor = dict[int, tuple[int, int]]
 """By partition: the version and the time of the newest deletion record that an export holds."""
 
@@ -155,6 +171,10 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_
     timers: int = 0
     """The number of timer lines in this section."""
     timers_digest: str = ""
+    ended_timers_count: int = 0
+    """The number of lines with ended timers in this section."""
+    ended_timers_cursor: dict[int, int] = {}
+    """By partition that has such lines, the log index up to which the export has them."""
 
     @classmethod
     def at(
@@ -297,7 +317,7 @@ def _base64(raw: bytes) -> Raw:
     return Raw(b'"%b"' % base64.b64encode(raw))
 
 
-def other_bytes(line: Header | SectionEnd | DeletionLine | TimerLine) -> bytes:
+def other_bytes(line: Header | SectionEnd | DeletionLine | TimerLine | EndedTimersLine) -> bytes:
     """Encode anything but an event as a line, including the newline."""
     return _encode(line) + b"\n"
 

@@ -251,6 +251,7 @@ class Import:
         self._keep_times = keep_times
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
+        self._keep_times = keep_times
         self._uses_marks = not (partial or keep_times or undelete)
         """Moving a mark gives its partition the current time, and says that the deletions are applied."""
         self._completeness = Completeness()
@@ -411,7 +412,7 @@ class Import:
             self._skipped_timers += count
         else:
             self._timers.append(timers)
-            await timers.store(client)
+            await timers.store(client, keep_times=self._keep_times)
 
     def _check_end(self, *, is_blank: bool) -> None:
         if is_blank:
@@ -552,7 +553,7 @@ class Import:
             part.streams.add(*key)
             part.passed += 1
             self._completeness.event()
-        elif key or record.text.startswith((b'{"deletion":', b'{"timer":')):
+        elif key or record.text.startswith((b'{"deletion":', b'{"timer":', b'{"ended_timers":')):
             self._read(record, fields_of(record), part)
         else:
             part.size += len(record.text) + 1

@@ -1,4 +1,4 @@
-"""Carries pending timers through `export` and `import`.
+"""Carries timers through `export` and `import`.
 
 Each run of `export` ends with a line for every timer that was pending after its last event. These lines
 replace those of earlier runs, so `import` sets only the last ones, and only when all events are stored.
@@ -6,12 +6,16 @@ replace those of earlier runs, so `import` sets only the last ones, and only whe
 A repeated import sets nothing twice. Its appends are retries of the earlier ones, and each also cancels the
 timers that it sets, so that the cluster reports those that have fired since. Each timer has its own append,
 which stays the same when the export grows, unless its stream has more timers than it can remember appends.
+
+A run also has a line for each stream in which timers have fired or were cancelled, unless an earlier run
+has the same state. With it, the new cluster rejects a late cancellation, and a consumer group that handles
+the events again does not set those timers again.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
@@ -19,13 +23,14 @@ from typing import NamedTuple
 import msgspec
 
 from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_of, id_in
+from allsource.cli.output import note
 from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import LinesMissing
-from allsource.cli.transfer.destination import at_line
-from allsource.cli.transfer.lines import SectionEnd, TimerLine
+from allsource.cli.transfer.destination import CALL_S, Destination, at_line
+from allsource.cli.transfer.lines import EndedTimers, EndedTimersLine, SectionEnd, TimerLine
 from allsource.client import Client, PendingTimer, Timer
 from allsource.client.client import timer_pages
-from allsource.cluster.protocol.requests import ReadTimers
+from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import (
     InvalidRequest,
@@ -36,11 +41,17 @@ from allsource.storage.model.errors import (
     UpgradeRequired,
 )
 from allsource.storage.model.labels import labels_of
-from allsource.storage.model.partition import check_name, check_stream_id, tag_of
+from allsource.storage.model.partition import check_name, check_stream_id, partition_of, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_records import REQUESTS_MAX
+from allsource.storage.model.timers import FIRED_MAX, FiredTimers, check_may_have_timers
 from allsource.storage.model.times import as_microseconds, read_time
+
+_ENDED_LEFT_OUT = (
+    "allsource: fired and cancelled timers are left out, because a node runs a release before 0.5. To"
+    " include them, upgrade all nodes and repeat the {}"
+)
 
 # -- export
 
@@ -53,28 +64,46 @@ class ExportedTimers(NamedTuple):
     """By partition, the position at which they were pending."""
     unfinished: list[EventSource]
     """The sources whose cursor lies inside an append that changed timers. They need its other events."""
+    ended: list[EndedTimers]
+    """Those that the export lacks."""
+    indexes: dict[int, int]
+    """By partition of the `ended` ones, the log index up to which they are complete."""
 
 
-async def pending_at(client: Client, selection: Selection, cursor: Cursor) -> ExportedTimers:
+async def pending_at(
+    client: Client, selection: Selection, cursor: Cursor, ended_after: Mapping[int, int] | None = None
+) -> ExportedTimers:
     """The timers that belong to the events before the cursor. A timer that has fired since is included, and
-    one that a later append has set is not."""
-    found = ExportedTimers([], {}, [])
+    one that a later append has set is not. `ended_after` asks for the ended timers too, and has the
+    `indexes` of earlier runs."""
+    found = ExportedTimers([], {}, [], [], {})
 
     async def read(source: EventSource) -> None:
         position = found.positions[source.partition] = await _position_before(
             client, source, cursor[source]
         )
-        async for page in timer_pages(client, ReadTimers(source.partition, at_position=position)):
+        after = None if ended_after is None else ended_after.get(source.partition, 0)
+        request, index = ReadTimers(source.partition, at_position=position, fired_after=after), None
+        async for page in timer_pages(client, request):
             if page.last_position > position:
                 found.unfinished.append(source)
                 return
             found.timers.extend(timer for timer in page.timers() if _is_selected(timer, selection))
+            index = page.index if index is None else min(index, page.index)
+            if ended := [EndedTimers(*row) for row in page.fired if _has_stream(selection, row[0])]:
+                found.ended.extend(ended)
+                found.indexes[source.partition] = index
 
     try:
         await for_each(cursor, read)
-    except UpgradeRequired:  # a cluster has no timers until every member is upgraded
-        return ExportedTimers([], {}, [])
+    except UpgradeRequired:
+        if ended_after is None:  # a cluster has no timers until every member runs 0.4
+            return ExportedTimers([], {}, [], [], {})
+        if (await client.cluster()).get("has_format_4"):
+            note(_ENDED_LEFT_OUT.format("export"))
+        return await pending_at(client, selection, cursor)
     found.timers.sort(key=lambda timer: timer.stream)
+    found.ended.sort(key=lambda ended: ended.stream)
     return found
 
 
@@ -87,21 +116,36 @@ async def _position_before(client: Client, source: EventSource, number: int) -> 
     return following[0].position - 1 if following else newest.last_position
 
 
+def _has_stream(selection: Selection, stream: str) -> bool:
+    return stream.startswith(selection.prefix) and selection.tag in ("", tag_of(stream))
+
+
 def _is_selected(timer: PendingTimer, selection: Selection) -> bool:
     return (
-        timer.stream.startswith(selection.prefix)
-        and selection.tag in ("", tag_of(timer.stream))
+        _has_stream(selection, timer.stream)
         and (not selection.types or timer.event.type in selection.types)
         and timer.event.type not in selection.not_types
     )
 
 
-async def without_cancelled(
-    client: Client, timers: Iterable[PendingTimer], streams: Collection[str]
-) -> list[PendingTimer]:
-    """The timers, except those that a later deletion from one of these streams has cancelled."""
-    ids = {timer.event.id for stream in streams for timer in await client.timers(stream)}
-    return [timer for timer in timers if timer.stream not in streams or timer.event.id in ids]
+async def without_removed(
+    client: Client, found: ExportedTimers, streams: set[str], partitions: int
+) -> ExportedTimers:
+    """The timers, except what a later deletion from one of these streams has cancelled or forgotten."""
+    with_pending = streams.intersection(timer.stream for timer in found.timers)
+    ids = {timer.event.id for stream in with_pending for timer in await client.timers(stream)}
+
+    async def remaining(ended: EndedTimers) -> EndedTimers:
+        request = ReadTimers(partition_of(ended.stream, partitions), ended.stream, fired_after=0)
+        page: TimersPage = await anext(timer_pages(client, request))
+        now = {key for _, fired, history in page.fired for key in (*fired, *history)}
+        fired, history = (tuple(filter(now.__contains__, keys)) for keys in (ended.fired, ended.history))
+        return EndedTimers(ended.stream, fired, history)
+
+    return found._replace(
+        timers=[timer for timer in found.timers if timer.stream not in streams or timer.event.id in ids],
+        ended=[await remaining(each) if each.stream in streams else each for each in found.ended],
+    )
 
 
 def digest_of(lines: bytes) -> str:
@@ -112,6 +156,30 @@ def digest_of(lines: bytes) -> str:
 # -- import
 
 _decode = msgspec.json.Decoder(TimerLine).decode
+_decode_ended = msgspec.json.Decoder(EndedTimersLine).decode
+
+
+def _ended_in(record: Record) -> EndedTimers:
+    """Parse and validate a line of ended timers. Raises `InvalidRequest`."""
+    try:
+        ended = _decode_ended(record.text).ended_timers
+    except (ValueError, RecursionError) as error:
+        raise InvalidRequest(f"the ended timers cannot be read: {error}") from None
+    check_stream_id(ended.stream)
+    check_may_have_timers(ended.stream)
+    return ended
+
+
+def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
+    """What to import for a line, given the result for the earlier lines of its stream. The result stays the
+    same while the state does, so that a continued import is a retry."""
+    if earlier is None:
+        return FiredTimers(ended.stream, ended.fired, (), 0, ended.history)
+    if (earlier.keys, earlier.ended) == (ended.fired, ended.history):
+        return earlier
+    fired = set(ended.fired)
+    former = tuple(key for key in (*earlier.former_keys, *earlier.keys) if key not in fired)
+    return FiredTimers(ended.stream, ended.fired, former[-FIRED_MAX:], earlier.number + 1, ended.history)
 
 
 def _timer_in(record: Record) -> PendingTimer:
@@ -150,9 +218,20 @@ class InputTimers:
         """The number of events before the newest lines."""
         self._lines = 0
         """The number of timer lines in the current section."""
+        self._ended: dict[str, tuple[FiredTimers, Place]] = {}
+        """By stream."""
+        self._ended_lines = 0
+        self._is_too_old = False
+        """Whether the cluster cannot take the ended timers."""
 
     def add(self, record: Record, events: int) -> None:
         """Take a timer line, which follows this many events. Raises `InvalidRequest`."""
+        if "ended_timers" in fields_of(record):
+            ended = _ended_in(record)
+            earlier = self._ended[ended.stream][0] if ended.stream in self._ended else None
+            self._ended[ended.stream] = _replacing(earlier, ended), record.place
+            self._ended_lines += 1
+            return
         timer = _timer_in(record)
         if not self._lines or events != self._events:
             self._supersede()
@@ -162,11 +241,16 @@ class InputTimers:
     def section_end(self, end: SectionEnd) -> None:
         """Take the end of a section. Raises `LinesMissing`."""
         lines, self._lines = self._lines, 0
-        if end.timers != lines and not self._partial:
-            raise LinesMissing(
-                f"this section of the export had {pluralize(end.timers, 'timer')}, but the input has"
-                f" {lines:,}. If you removed or added lines on purpose, pass --partial"
-            )
+        ended_lines, self._ended_lines = self._ended_lines, 0
+        for expected, actual, what in (
+            (end.timers, lines, ("timer", "timers")),
+            (end.ended_timers_count, ended_lines, ("line of ended timers", "lines of ended timers")),
+        ):
+            if expected != actual and not self._partial:
+                raise LinesMissing(
+                    f"this section of the export had {pluralize(expected, *what)}, but the input has"
+                    f" {actual:,}. If you removed or added lines on purpose, pass --partial"
+                )
         if not lines:
             self._supersede()
 
@@ -183,13 +267,17 @@ class InputTimers:
             self._supersede()
         return sum(map(len, self._newest.values()))
 
-    async def store(self, client: Client) -> None:
-        """Set the timers, and cancel those that an import of an earlier run has set."""
+    async def store(self, client: Client, *, keep_times: bool = False) -> None:
+        """Cancel the timers that an import of an earlier run has set, store the ended ones, and set the
+        pending ones. With `keep_times`, the ended ones do not advance the time of their partition."""
+        destination = Destination(client, len((await client.cluster())["partitions"]) if self._ended else 0)
 
         async def store_stream(stream: str) -> None:
             timers = self._newest.get(stream, {})
             if outdated := {each for each in self._earlier.get(stream, ()) if each[0] not in timers}:
                 await _cancel(client, stream, outdated)
+            if stream in self._ended and not self._is_too_old:
+                await self._store_ended(destination, *self._ended[stream], keep_times=keep_times)
             every = [timer for timer, _ in timers.values()]
             for some in [every] if len(every) > REQUESTS_MAX // 2 else [[timer] for timer in every]:
                 try:
@@ -201,7 +289,22 @@ class InputTimers:
                 except Rejected as error:
                     raise at_line(timers[some[0].name][1], error) from None
 
-        await for_each(sorted({*self._newest, *self._earlier}), store_stream)
+        await for_each(sorted({*self._newest, *self._earlier, *self._ended}), store_stream)
+        if self._is_too_old:
+            note(_ENDED_LEFT_OUT.format("import"))
+
+    async def _store_ended(
+        self, destination: Destination, ended: FiredTimers, place: Place, *, keep_times: bool
+    ) -> None:
+        request = AppendRequest((), timestamp_us=1 if keep_times else None, fired_timers=ended)
+        try:
+            await destination.retrying(destination.client._append_reserved, request, CALL_S)
+        except StreamDeleted:
+            pass  # it takes no timers either
+        except UpgradeRequired:
+            self._is_too_old = True
+        except Rejected as error:
+            raise at_line(place, error) from None
 
     async def _set(self, client: Client, stream: str, timers: list[PendingTimer]) -> None:
         names = [timer.name for timer in timers]

@@ -122,7 +122,10 @@ def _readable_events(user: User, outcome: Result | AllsourceError) -> Result | A
 def _readable_timers(rights: Rights, outcome: Result | AllsourceError) -> Result | AllsourceError:
     if not isinstance(outcome, TimersPage):
         return outcome
-    return outcome._replace(streams=tuple(row for row in outcome.streams if _may_read(rights, row[0])))
+    return outcome._replace(
+        streams=tuple(row for row in outcome.streams if _may_read(rights, row[0])),
+        fired=tuple(row for row in outcome.fired if _may_read(rights, row[0])),
+    )
 
 
 def _may_read(rights: Rights, stream: str) -> bool:

@@ -118,7 +118,15 @@ from allsource.storage.model.partition import (
 )
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
 from allsource.storage.model.timer_records import TimerLog
-from allsource.storage.model.timers import TIMERS_MAX, CancelTimer, Firing, SetTimer, check_timers
+from allsource.storage.model.timers import (
+    TIMERS_MAX,
+    CancelTimer,
+    FiredTimers,
+    Firing,
+    SetTimer,
+    check_may_have_timers,
+    check_timers,
+)
 
 SKIPPED_TYPE = "$Skipped"
 """See `skipped_versions`."""
@@ -133,6 +141,7 @@ _PART_OVERHEAD = 64
 _OptionalNatural = Natural | None
 _OptionalCondition = Condition | None
 _OptionalFiring = Firing | None
+_OptionalFired = FiredTimers | None
 """Aliases, because mypyc would reduce a union in a field's annotation to `type`."""
 
 
@@ -173,7 +182,8 @@ class AppendRequest(NamedTuple):
     required if there are no streams, and is otherwise -1. `timestamp_us` replaces the leader's time, to
     import history. `after_us` is the highest timestamp that the writer has seen, or 0. `labels` has the
     labels of each part, or is empty if no part has any. `condition_history` is `Condition.history`,
-    which the condition's tuple does not hold.
+    which the condition's tuple does not hold. `repeated_timers` has the streams and names of
+    those `timers` that a batch handler may have set with some of its events (`subscriptions.outputs`).
     """
 
     parts: tuple[AppendPart, ...]
@@ -189,6 +199,8 @@ class AppendRequest(NamedTuple):
     cancelled_timers: Annotated[tuple[CancelTimer, ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
     firing: _OptionalFiring = None
     condition_history: _OptionalNatural = None
+    fired_timers: _OptionalFired = None
+    repeated_timers: Annotated[tuple[tuple[str, str], ...], msgspec.Meta(max_length=TIMERS_MAX)] = ()
 
     def data_bytes(self) -> int:
         """The size of the events of its parts on the wire, in bytes. `append_fields` sizes the rest."""
@@ -199,14 +211,18 @@ class AppendRequest(NamedTuple):
         return size
 
     def timer_streams(self) -> list[str]:
-        """The streams whose timers it sets or cancels, sorted."""
+        """The streams whose timers it changes, sorted."""
         streams = {timer.stream for timer in self.timers}
+        if self.fired_timers is not None:
+            streams.add(self.fired_timers.stream)
         return sorted(streams.union([each.stream for each in self.cancelled_timers]))
 
 
 def may_change_timers(request: AppendRequest) -> bool:
     """Whether its decision needs `timed_append.with_timers`."""
     if request.timers or request.cancelled_timers or request.firing is not None:
+        return True
+    if request.fired_timers is not None:
         return True
     return len(request.parts) == 1 and request.parts[0].stream.startswith(DELETIONS)
 
@@ -344,7 +360,7 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
     """The one partition of an append's streams; raises `InvalidRequest` if there are several, or none."""
     if request.checks:
         return _partition_with_checks(request, partition_count)
-    if request.timers or request.cancelled_timers:
+    if request.timers or request.cancelled_timers or request.fired_timers is not None:
         return _partition_with_timers(request, partition_count)
     parts = request.parts
     if not parts:
@@ -398,7 +414,8 @@ def _partition_with_timers(request: AppendRequest, partition_count: int) -> int:
     for part in request.parts:
         if part.stream.startswith(DELETIONS) or part.stream == POLICY_STREAM:
             raise InvalidRequest(f"an append to {part.stream!r} cannot have timers")
-    if request.timestamp_us is not None and not request.parts:
+    has_content = request.parts or (request.fired_timers and not (request.timers or request.marks))
+    if request.timestamp_us is not None and not has_content:
         raise InvalidRequest("an append without events cannot have a timestamp")
     # The streams of the timers must share the partition as if they got events.
     others = set(request.timer_streams()).difference([part.stream for part in request.parts])
@@ -521,6 +538,8 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, is_system: b
         check_condition(request.condition, [part.stream for part in request.parts])
     if request.timers or request.cancelled_timers:
         check_timers(request.timers, request.cancelled_timers, limits.event_bytes_max)
+    if request.fired_timers is not None:
+        check_may_have_timers(request.fired_timers.stream)
 
 
 def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:

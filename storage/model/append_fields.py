@@ -16,7 +16,7 @@ from allsource.storage.model.append import AppendPart, AppendRequest, size_of
 from allsource.storage.model.labels import Condition
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import tag_of
-from allsource.storage.model.timers import CancelTimer, SetTimer
+from allsource.storage.model.timers import KEY_BYTES, CancelTimer, FiredTimers, SetTimer
 
 ITEM_BYTES = 256
 """Approximate memory of a part, a mark or a check, without its data."""
@@ -94,6 +94,11 @@ def _of_cancellations(cancellations: Sequence[CancelTimer]) -> Cost:
     return Cost(names.size, names.overhead + ITEM_BYTES * len(cancellations))
 
 
+def _of_fired(fired: FiredTimers) -> Cost:
+    count = len(fired.keys) + len(fired.former_keys) + 3 * len(fired.ended)
+    return Cost(label_bytes([[fired.stream]]) + (KEY_BYTES + 2) * count, ITEM_BYTES + NAME_BYTES * count)
+
+
 def _names_in(field: str) -> Callable[[AppendRequest], Iterable[str]]:
     return lambda request: dict.fromkeys([item[0] for item in getattr(request, field)])
 
@@ -134,6 +139,11 @@ FIELDS = {
     # The service takes a firing only from a node.
     "firing": Field(None, None, is_conditional=True, protocol_3="keep timers"),
     "condition_history": Field(None, None, is_conditional=True, protocol_3=_EXPECT),
+    "fired_timers": _of_timer_changes("fired_timers", _of_fired)._replace(
+        names=AppendRequest.timer_streams
+    ),
+    # It only refers to `timers`.
+    "repeated_timers": Field(_of_names, None, protocol_3="recognize a repeated batch"),
 }
 assert tuple(FIELDS) == AppendRequest._fields, "each field of an append needs a row, in the same order"
 

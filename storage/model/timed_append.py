@@ -6,13 +6,15 @@
    changed with the original. An append without events is a retry if its streams remember its key.
    Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
+   Those of its `repeated_timers` that were already set are left as they are.
 
 A deletion and a firing change timers too (`timer_records`).
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.storage.model import timer_records
@@ -33,13 +35,23 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
-from allsource.storage.model.timer_records import Change, StoredTimer, StreamTimers, key_of
-from allsource.storage.model.timers import Firing, SetTimer
+from allsource.storage.model.timer_records import (
+    NOWHERE,
+    Change,
+    Life,
+    StoredTimer,
+    StreamTimers,
+    key_of,
+    newest,
+)
+from allsource.storage.model.timers import FiredTimers, Firing, SetTimer
 
 Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
 
 TIMERS_UNCHANGED = "timers_unchanged"
 """The `reason` of a conflict whose events were stored without some of its changes of timers."""
+TIMER_MOVED = "timer_moved"
+"""The `reason` of a conflict that repeats an append whose timer was then moved with the same event."""
 
 _FIRED_AT_ONCE = 256
 _DIGESTS_MAX = 8192
@@ -57,32 +69,96 @@ def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, no
         return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
     streams = timed_streams(request)
     key = b"" if request.parts else _key_of(request)
-    if key and key in (newest := log.timers(streams[0]))[0].requests:
-        later = newest[0].requests[::-1].index(key)
-        return _moved_back(request, streams[0], later, log) or DuplicateIds(newest[1])
+    if key and key in (record := log.timers(streams[0]))[0].requests:
+        later = record[0].requests[::-1].index(key)
+        return _moved_back(request, streams[0], later, log) or DuplicateIds(record[1])
     if key and isinstance(decision, DuplicateIds):  # its marks are in place, but it has not moved them
         return ExpectationFailed(MarkRefused(*request.marks[0]), decision.place.index)
     if isinstance(decision, DuplicateIds):
         return _unmade(request, decision.place, log) or decision
     if not isinstance(decision, NewAppend):
         return decision
-    names: dict[str, list[str]] = defaultdict(list)
-    new: dict[str, list[SetTimer]] = defaultdict(list)
-    for cancellation in request.cancelled_timers:
-        names[cancellation.stream].append(cancellation.name)
+    return _changing(request, decision, key, log, now_us)
+
+
+@dataclass(slots=True)
+class _Asked:
+    """What a request asks for in one stream. The timers are listed by name."""
+
+    cancelled: list[str] = field(default_factory=list)
+    new: dict[str, SetTimer] = field(default_factory=dict)
+    repeated: dict[str, SetTimer] = field(default_factory=dict)
+    imported: FiredTimers | None = None
+
+    def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
+        if self.imported is not None:
+            timers = timer_records.with_imported(timers, self.imported)
+        made = timer_records.was_set(timers, self.repeated.values()) if self.repeated else set()
+        after = timer_records.cancelled(timers, dict.fromkeys(n for n in self.cancelled if n not in made))
+        new = [timer for name, timer in self.new.items() if name not in made]
+        return (
+            timer_records.with_set(after, new, now_us) if new and not isinstance(after, Rejected) else after
+        )
+
+    def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
+        """The names that the append at `original` did not change like this, nor any later one."""
+        lives, fired = timer_records.lives_of(timers), set(timers.fired)
+        pending = {timer.name: timer for timer in timers.pending}
+        for name in {*self.cancelled, *self.new}:
+            key = key_of(name)
+            life = lives.get(key, Life(key))
+            changed_at = life.set_at if life.has_fired else max(life.set_at, life.ended_at)
+            if changed_at == NOWHERE:
+                changed_at = timers.history_after
+            if name not in self.new:
+                is_made = name not in pending and key not in fired
+            elif name in self.repeated:  # an append before `original` may have set it
+                is_made = name not in pending or not _differs(self.new[name], pending[name], life)
+            else:
+                is_made = changed_at == original and (name in pending or life.has_fired or key in fired)
+            if changed_at <= original and not is_made:
+                yield name
+
+
+def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
+    """Whether they differ in more than the id of the event."""
+    if timer.is_delay:
+        is_moved = life.due_key not in (b"", timer_records.life_of(timer).due_key)
+    else:
+        is_moved = timer.due_us != pending.due_us
+    return is_moved or (unpack_chunks(timer.chunks)[0][1:], timer.labels) != (
+        pending.event[1:],
+        pending.labels,
+    )
+
+
+def _asked_in(request: AppendRequest) -> dict[str, _Asked]:
+    """By stream, in the order of `timed_streams`."""
+    asked = {stream: _Asked() for stream in request.timer_streams()}
+    repeated = set(request.repeated_timers)
+    for stream, name, _ in request.cancelled_timers:
+        asked[stream].cancelled.append(name)
     for timer in request.timers:
-        new[timer.stream].append(timer)
+        asked[timer.stream].new[timer.name] = timer
+        if timer[:2] in repeated:
+            asked[timer.stream].repeated[timer.name] = timer
+    if request.fired_timers is not None:
+        asked[request.fired_timers.stream].imported = request.fired_timers
+    return asked
+
+
+def _changing(
+    request: AppendRequest, decision: NewAppend, key: bytes, log: DecisionLog, now_us: int
+) -> Decision:
     changes: list[Change] = []
     newest_index = 0
-    for stream in streams:
+    for stream, asked in _asked_in(request).items():
         version, index = log.head(stream)
-        if version < 0 and stream in new and log.deletion(stream).forever:
+        if version < 0 and (asked.new or asked.imported) and log.deletion(stream).forever:
             return ExpectationFailed(StreamDeleted(stream), index)
-        before, place = log.timers(stream)
+        before, place = newest(log, stream)
         newest_index = max(newest_index, place.index)
-        after = timer_records.cancelled(before, dict.fromkeys(names[stream]))
-        if stream in new and not isinstance(after, Rejected):
-            after = timer_records.with_set(after, new[stream], now_us)
+        after = asked.applied(before, now_us)
         if isinstance(after, Rejected):
             return ExpectationFailed(after, place.index)
         if key and not changes:
@@ -106,7 +182,8 @@ def _key_of(request: AppendRequest) -> bytes:
     cancelled = [each[:2] if request.timers else each for each in request.cancelled_timers]
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
-    return key_of(timers, events, cancelled, request.marks, request.checks)
+    imported = [request.fired_timers] if request.fired_timers else []  # stored keys of 0.4 must stay valid
+    return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
 
 
 def _moved_back(
@@ -131,26 +208,19 @@ def _moved_back(
                 f"timer {timer.name!r} of stream {timer.stream!r} was already set like this, and was then"
                 " moved with the same event. To move it back, give it an event with a new id"
             )
-            return ExpectationFailed(EventIdConflict(message, stream=timer.stream), place.index)
+            conflict = EventIdConflict(message, stream=timer.stream, reason=TIMER_MOVED)
+            return ExpectationFailed(conflict, place.index)
     return None
 
 
 def _unmade(request: AppendRequest, original: Place, log: DecisionLog) -> ExpectationFailed | None:
     """The conflict of a request whose events are stored at `original`, if that append lacked some of its
-    changes. A stream's record shows this unless its timers have changed again."""
-    records = {stream: log.timers(stream) for stream in request.timer_streams()}
-    known = {stream: timers for stream, (timers, place) in records.items() if place <= original}
-    pending = {(stream, each.name) for stream, timers in known.items() for each in timers.pending}
-    new = {(timer.stream, timer.name) for timer in request.timers}
-    unmade = {
+    changes, and no later one has overridden them."""
+    unmade = [
         (stream, name)
-        for stream, name in new
-        if stream in known and ((stream, name) not in pending or records[stream][1] < original)
-    }
-    for stream, name, _ in request.cancelled_timers:
-        is_cancellation = stream in known and (stream, name) not in new
-        if is_cancellation and ((stream, name) in pending or key_of(name) in known[stream].fired):
-            unmade.add((stream, name))
+        for stream, asked in _asked_in(request).items()
+        for name in asked.unmade(newest(log, stream)[0], original)
+    ]
     if not unmade:
         return None
     stream, name = min(unmade)
@@ -170,7 +240,7 @@ def _decision(outcome: NewAppend | Rejected, index: int) -> Decision:
 def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log: DecisionLog) -> Decision:
     if not (command.cancels_timers or command.timer_labels):
         return decision
-    before, place = log.timers(command.stream)
+    before, place = newest(log, command.stream)
     if before.revision and isinstance(decision, ExpectationFailed) and type(decision.error) is NotFound:
         if command.forever:
             message = f"stream {command.stream!r} has only had timers; delete it without `forever`"
@@ -186,7 +256,7 @@ def _deleting(request: AppendRequest, command: Deletion, decision: Decision, log
 def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: DecisionLog) -> Decision:
     if not request.parts:
         return _decision(timer_records.queue_from(firing.queue_from_us, log), 0)
-    before, place = log.timers(request.parts[0].stream)
+    before, place = newest(log, request.parts[0].stream)
     after = timer_records.fired(before, {part.first_id for part in new.append.parts})
     if isinstance(after, Rejected):
         return ExpectationFailed(after, place.index)
@@ -196,7 +266,7 @@ def _firing(request: AppendRequest, firing: Firing, new: NewAppend, log: Decisio
 def _already_stored(request: AppendRequest, duplicate: DuplicateIds, log: DecisionLog) -> Decision:
     """A pending timer whose event is stored counts as fired, or it would block its stream's timers forever.
     A caller can append the event of a listed timer, and a restored log can lack the record of a firing."""
-    before, place = log.timers(request.parts[0].stream)
+    before, place = newest(log, request.parts[0].stream)
     ids = [unpack_chunks(part.chunks)[0][0] for part in request.parts]
     after = timer_records.fired(before, {each for each in ids if log.place_of_append(each) is not None})
     if isinstance(after, Rejected):  # the firing is a repetition

@@ -17,6 +17,10 @@ decrease, so nothing is ever added to the part of the queue that lies before the
 A firing is an ordinary append of the timers' events, whose record lacks those timers. It is rejected unless
 they are still pending. So a firing and a cancellation are ordered like any two appends, and exactly one of
 them takes effect (RULES.md rule 46).
+
+Scavenging removes superseded records, so each record also has a *history*: where the newest timer of each
+name was set, and where and how it ended. A retry and a restore consult it. Release 0.4 ignores the history,
+and writes records without one.
 """
 
 from __future__ import annotations
@@ -38,8 +42,12 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
 from allsource.storage.model.timers import (
+    FIRED_MAX,
+    HISTORY_MAX,
+    KEY_BYTES,
     TIMER_BYTES_MAX,
     TIMERS_MAX,
+    FiredTimers,
     PendingTimer,
     SetTimer,
     too_many_timer_bytes,
@@ -48,12 +56,12 @@ from allsource.storage.model.timers import (
 STREAM_MARKS, QUEUE_MARKS = f"{TIMER_MARKS}stream/", f"{TIMER_MARKS}queue/"
 COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
 
-FIRED_MAX = 1024
-"""How many names of fired timers a stream remembers, to reject their cancellation."""
 REQUESTS_MAX = 256
 """How many appends without events a stream remembers, to recognize a retry."""
 
-_KEY_BYTES = 8
+NOWHERE = Place(0, 0)
+_HERE = Place(0, 1)
+"""Stands for the place of the record that holds it, which is unknown until the record is written."""
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
@@ -66,6 +74,21 @@ class StoredTimer(NamedTuple):
     due_us: Natural
     event: PackedEvent
     labels: tuple[str, ...]
+
+
+class Life(NamedTuple):
+    """What became of the newest timer of a name."""
+
+    name_key: bytes
+    id_key: bytes = b""
+    """The key of the id that the caller gave its event."""
+    due_key: bytes = b""
+    """The key of its time or delay."""
+    set_at: Place = NOWHERE
+    """This and the two keys are unknown if the timer was set before the history begins."""
+    ended_at: Place = NOWHERE
+    """Where it fired or was cancelled; `NOWHERE` while it is pending."""
+    has_fired: bool = False
 
 
 class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -81,6 +104,10 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The keys of the names whose newest timer has fired, oldest first."""
     requests: tuple[bytes, ...] = ()
     """The keys of the appends without events that changed the timers, oldest first."""
+    history: tuple[Life, ...] = ()
+    """The names that changed last, oldest first."""
+    history_after: Place = _HERE
+    """The history has every name that changed after this place."""
 
 
 def listed(stream: str, timers: Iterable[StoredTimer]) -> list[PendingTimer]:
@@ -103,7 +130,6 @@ class TimerLog(Protocol):
         ...
 
 
-NOWHERE = Place(0, 0)
 _decode = msgspec.msgpack.Decoder(StreamTimers).decode
 
 
@@ -113,6 +139,27 @@ def timers_in(record: bytes) -> StreamTimers:
         return _decode(record)
     except ValueError as error:
         raise Corrupt(f"unreadable timer record: {error}") from error
+
+
+def placed(timers: StreamTimers, place: Place) -> StreamTimers:
+    """A record with its own place filled into its history."""
+    history = list(timers.history)
+    for at in reversed(range(len(history))):
+        life = history[at]
+        if life.set_at == _HERE:
+            history[at] = life._replace(set_at=place)
+        elif life.ended_at == _HERE:
+            history[at] = life._replace(ended_at=place)
+        else:
+            break
+    after = place if timers.history_after == _HERE else timers.history_after
+    return replace(timers, history=tuple(history), history_after=after)
+
+
+def newest(log: TimerLog, stream: str) -> tuple[StreamTimers, Place]:
+    """The stream's newest record, `placed`, and its place. Every change starts from this."""
+    timers, place = log.timers(stream)
+    return placed(timers, place), place
 
 
 # -- marks
@@ -150,14 +197,67 @@ class Change(NamedTuple):
 
 def key_of(*values: object) -> bytes:
     """A short digest, from which a record recognizes a name or a request without holding it."""
-    return blake2b(pack(values), digest_size=_KEY_BYTES).digest()
+    return blake2b(pack(values), digest_size=KEY_BYTES).digest()
+
+
+def life_of(timer: SetTimer) -> Life:
+    """The entry of the history for a timer that is being set."""
+    event_id = unpack_chunks(timer.chunks)[0][0]
+    return Life(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), _HERE)
+
+
+def was_set(timers: StreamTimers, candidates: Iterable[SetTimer]) -> set[str]:
+    """The names of the candidates that are the newest timer of their name, pending or not. If the history
+    lacks a name, a timer of that name that has fired is taken for the same."""
+    lives, fired, names = lives_of(timers), set(timers.fired), set()
+    for timer in candidates:
+        new = life_of(timer)
+        life = lives.get(new.name_key, Life(new.name_key))
+        is_same = (life.id_key, life.due_key) == (new.id_key, new.due_key)
+        if is_same or (not life.id_key and new.name_key in fired):
+            names.add(timer.name)
+    return names
+
+
+def lives_of(timers: StreamTimers) -> dict[bytes, Life]:
+    """The history, by the keys of the names."""
+    return {life.name_key: life for life in timers.history}
+
+
+def _with_lives(timers: StreamTimers, new: Sequence[Life]) -> StreamTimers:
+    keys = {life.name_key for life in new}
+    history = [*(life for life in timers.history if life.name_key not in keys), *new]
+    if len(history) > HISTORY_MAX:
+        dropped = history[-HISTORY_MAX - 1]
+        last = dropped.set_at if dropped.ended_at == NOWHERE else dropped.ended_at
+        timers = replace(timers, history_after=last)
+    return replace(timers, history=tuple(history[-HISTORY_MAX:]))
+
+
+def without_history(timers: StreamTimers) -> StreamTimers:
+    """The timers with a history that begins after their next record."""
+    return replace(timers, history=(), history_after=_HERE)
+
+
+def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = False) -> StreamTimers:
+    """The timers after those that are pending with these names have fired or were cancelled."""
+    keys = [key_of(timer.name) for timer in timers.pending if timer.name in names] if names else []
+    if not keys:
+        return timers
+    lives = lives_of(timers)
+    ended = [lives.get(key, Life(key))._replace(ended_at=_HERE, has_fired=has_fired) for key in keys]
+    if has_fired:
+        timers = replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:])
+    pending = [timer for timer in timers.pending if timer.name not in names]
+    return _with_pending(_with_lives(timers, ended), pending)
 
 
 def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Rejected:
     """The timers without those that have these names, or the reason why it is too late."""
-    if fired := [name for name in dict.fromkeys(names) if key_of(name) in timers.fired]:
+    keys = set(timers.fired if names else ())
+    if keys and (fired := [name for name in dict.fromkeys(names) if key_of(name) in keys]):
         return TimerFired(timers.stream, fired)
-    return _with_pending(timers, [timer for timer in timers.pending if timer.name not in names])
+    return _ended(timers, names)
 
 
 def with_set(timers: StreamTimers, new: Sequence[SetTimer], now_us: int) -> StreamTimers | Rejected:
@@ -175,11 +275,12 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer], now_us: int) -> Stre
                 limit=limit,
                 actual=actual,
             )
-    keys = set(map(key_of, names)) if timers.fired else set()
+    lives = list(map(life_of, new))
+    keys = {life.name_key for life in lives}
     fired = tuple(key for key in timers.fired if key not in keys)
     queued_us = min(timers.queued_us or now_us, now_us)
     pending.sort(key=attrgetter("due_us"))
-    return _with_pending(replace(timers, fired=fired, queued_us=queued_us), pending)
+    return _with_pending(replace(_with_lives(timers, lives), fired=fired, queued_us=queued_us), pending)
 
 
 def _stored(timer: SetTimer, revision: int, now_us: int) -> StoredTimer:
@@ -212,20 +313,49 @@ def has_event_of(pending: StoredTimer, timer: SetTimer, revisions: range) -> boo
 
 def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | Rejected:
     """The timers after those with these events have fired, or an error if one is no longer pending."""
-    keys = [key_of(timer.name) for timer in timers.pending if timer.event[0] in event_ids]
-    if len(keys) < len(event_ids):
+    names = {timer.name for timer in timers.pending if timer.event[0] in event_ids}
+    if len(names) < len(event_ids):
         return NotFound(f"a timer of stream {timers.stream!r} is no longer pending", stream=timers.stream)
-    pending = [timer for timer in timers.pending if timer.event[0] not in event_ids]
-    return _with_pending(replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:]), pending)
+    return _ended(timers, names, has_fired=True)
 
 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events."""
-    if command.cancels_timers:
-        return _with_pending(replace(timers, fired=()), ())
+    if command.cancels_timers and (timers.pending or timers.fired or timers.history):
+        return _with_pending(replace(without_history(timers), fired=()), ())
     if labels := set(command.timer_labels):
-        return _with_pending(timers, [each for each in timers.pending if not labels.issubset(each.labels)])
+        return _ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
     return timers
+
+
+def may_have_ended(timers: StreamTimers) -> bool:
+    """Whether a timer of the stream may have fired or been cancelled."""
+    if timers.fired or (timers.history_after != NOWHERE and timers.revision > 1):
+        return True
+    return any(life.ended_at != NOWHERE for life in timers.history)
+
+
+def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
+    """The `FiredTimers.ended` of a stream."""
+    return tuple(
+        life.name_key + life.id_key + life.due_key
+        for life in timers.history
+        if life.id_key and life.ended_at != NOWHERE
+    )
+
+
+def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
+    """The timers after an import of those that have ended elsewhere. A pending timer stays pending."""
+    omitted = {*imported.former_keys, *imported.keys}
+    pending = {key_of(timer.name) for timer in timers.pending}
+    fired = [key for key in timers.fired if key not in omitted]
+    fired += [key for key in dict.fromkeys(imported.keys) if key not in pending]
+    lives, has_fired = {}, set(fired)
+    for keys in imported.ended:
+        name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
+        if name not in pending:
+            lives[name] = Life(name, event_id, due, NOWHERE, _HERE, name in has_fired)
+    return replace(without_history(timers), fired=tuple(fired[-FIRED_MAX:]), history=tuple(lives.values()))
 
 
 def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:
@@ -240,24 +370,35 @@ def _with_pending(timers: StreamTimers, pending: Sequence[StoredTimer]) -> Strea
 
 def with_records(new: NewAppend, changes: Iterable[Change], log: TimerLog) -> NewAppend | TooLarge:
     """The append with a record and its marks for each stream whose timers differ."""
-    records: list[TimerRecord] = []
+    changed: list[StreamTimers] = []
     marks, added = list(new.append.marks), 0
     for before, after in changes:
         if after == before:
             continue
         name, revision = stream_mark(after.stream), before.revision + 1
-        records.append(TimerRecord(name, pack(replace(after, revision=revision))))
+        changed.append(replace(after, revision=revision))
         marks.append(Mark(name, after.queued_us, revision))
         if after.pending:
             marks.append(Mark(queue_at(after.queued_us) + name[-_DIGEST_CHARS:], 0, revision))
         added += len(after.pending) - len(before.pending)
-    if not records:
+    if not changed:
         return new
-    if (size := sum(len(record.content) + _MARKS_BYTES for record in records)) > 2 * TIMER_BYTES_MAX:
-        return too_many_timer_bytes(size)
+    if isinstance(records := _records_of(changed), TooLarge):
+        return records
     count = log.mark(COUNT_MARK) or MarkAt(0, 0, 0, 0)  # a PostgreSQL repository counts its rows instead
     marks.append(Mark(COUNT_MARK, max(0, count.position + added), count.generation + 1))
-    return NewAppend(TimedAppend(new.append.parts, tuple(marks), tuple(records)), new.data)
+    return NewAppend(TimedAppend(new.append.parts, tuple(marks), records), new.data)
+
+
+def _records_of(every: Sequence[StreamTimers]) -> tuple[TimerRecord, ...] | TooLarge:
+    """The records of one append. Their histories do not count towards its limit, and yield to it."""
+    contents = list(map(pack, every))
+    room = 2 * TIMER_BYTES_MAX - _MARKS_BYTES * len(every)
+    if sum(map(len, contents)) > room:
+        contents = [pack(msgspec.structs.astuple(timers)[:-2]) for timers in every]
+    if (excess := sum(map(len, contents)) - room) > 0:
+        return too_many_timer_bytes(2 * TIMER_BYTES_MAX + excess)
+    return tuple(map(TimerRecord, [stream_mark(timers.stream) for timers in every], contents))
 
 
 def queue_from(time_us: int, log: TimerLog) -> NewAppend | Rejected:

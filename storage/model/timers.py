@@ -25,6 +25,22 @@ TIMERS_MAX = 1024
 """The most timers that one append sets, the most that it cancels, and the most that a stream has."""
 TIMER_BYTES_MAX = 256 << 10
 """The most bytes of a stream's pending timers together. Each change of them stores all of them again."""
+FIRED_MAX = 1024
+"""How many names of fired timers a stream remembers, to reject their cancellation."""
+KEY_BYTES = 8
+"""The size of the digest by which it remembers a name."""
+HISTORY_MAX = 256
+"""How many names the history of a stream holds."""
+
+NameKeys = Annotated[
+    tuple[Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)], ...],
+    Meta(max_length=FIRED_MAX),
+]
+SettingKeys = Annotated[
+    tuple[Annotated[bytes, Meta(min_length=3 * KEY_BYTES, max_length=3 * KEY_BYTES)], ...],
+    Meta(max_length=HISTORY_MAX),
+]
+"""For each timer, the keys of its name, of its event's id and of its time or delay."""
 
 
 class Timer(NamedTuple):
@@ -70,6 +86,18 @@ class CancelTimer(NamedTuple):
     stream: str
     name: str
     id: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class FiredTimers(NamedTuple):
+    """In an import, the keys of a stream's names whose timers have fired, and of those that have been set
+    again since. `ended` identifies its last timers that have fired or were cancelled. A request with the
+    same `number` and keys is a retry."""
+
+    stream: str
+    keys: NameKeys
+    former_keys: NameKeys
+    number: Natural
+    ended: SettingKeys
 
 
 class Firing(NamedTuple):
@@ -127,8 +155,7 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
             )
         for change in changes:
             check_name(change.name, "a timer's name")
-            if change.stream[:1] == SYSTEM_PREFIX or change.stream in DOT_SEGMENTS:
-                raise InvalidRequest(f"stream {change.stream!r} cannot have timers: its name is reserved")
+            check_may_have_timers(change.stream)
     if len({timer[:2] for timer in timers}) < len(timers):
         raise InvalidRequest(
             "an append can set each timer of a stream only once; give them different names"
@@ -142,6 +169,12 @@ def check_timers(timers: Sequence[SetTimer], cancelled: Sequence[CancelTimer], b
         check_chunks(timer.chunks, events_max=1, event_bytes_max=bytes_max)
         check_not_erased([(timer.stream, 0, timer.chunks)], [timer.labels])  # its firing would be rejected
         _check_due(timer.name, timer.due_us)
+
+
+def check_may_have_timers(stream: str) -> None:
+    """Raises `InvalidRequest` for a reserved stream."""
+    if stream[:1] == SYSTEM_PREFIX or stream in DOT_SEGMENTS:
+        raise InvalidRequest(f"stream {stream!r} cannot have timers: its name is reserved")
 
 
 def _check_due(name: str, due_us: int) -> None:

@@ -92,6 +92,11 @@ class TimersAsOf(NamedTuple):
     bound: int
     appends: int = NEVER
 
+    @property
+    def whole_index(self) -> int:
+        """The last log index that lies completely before the point."""
+        return self.bound - (self.appends != NEVER)
+
 
 def as_of_position(log: Storage, partition: int, position: int, bound: int) -> tuple[TimersAsOf, int]:
     """The last point up to `bound` before the event after this position, and its position. That is a later
@@ -106,7 +111,7 @@ def as_of_position(log: Storage, partition: int, position: int, bound: int) -> t
             if end > position and not (begin < position and append.timers):
                 break
             point, position = point._replace(appends=point.appends + 1), max(position, end)
-    if progress_of(log, partition).timers > point.bound - (point.appends != NEVER):
+    if progress_of(log, partition).timers > point.whole_index:
         raise Overloaded(
             f"partition {partition} was scavenged after position {position}, so its timers of that time are"
             " unknown; try again",
@@ -129,9 +134,11 @@ def timer_page(
     *,
     stream: str = "",
     by_time: bool = False,
-) -> tuple[list[StreamTimers], str]:
-    """Some streams, or the one `stream`, that have pending timers at this point, and the `after` of the
-    next page, which is empty at the end. Raises `Corrupt`.
+    changed_after: int | None = None,
+) -> tuple[list[tuple[StreamTimers, int]], str]:
+    """Some streams, or the one `stream`, that have pending timers at this point or a record after the log
+    index `changed_after`, each with the index of its record. Also returns the `after` of the next page,
+    which is empty at the end. Raises `Corrupt`.
 
     A stream keeps its place in the order of the pages, unless that is `by_time`, the order of the queue.
     """
@@ -142,8 +149,8 @@ def timer_page(
     names = [stream_mark(stream)] if stream else log.mark_names(partition, prefix, start, _PAGE_MARKS)
     streams, size, records = [], 0, _Records(log, partition, point)
     for name in names:
-        if (found := records.pending(name)) is not None:
-            streams.append(timers_in(found[0]))
+        if (found := records.pending(name, None if by_time else changed_after)) is not None:
+            streams.append((timers_in(found[0]), found[2]))
             size += len(found[0])
             if size >= _PAGE_BYTES and not stream:
                 return streams, name.removeprefix(prefix)
@@ -163,14 +170,16 @@ class _Records:
         self._decoded = DecodedRecords(log, partition)
         self._last: Entry | None = None
 
-    def pending(self, name: str) -> tuple[bytes, int] | None:
-        """The record of a stream's or the queue's mark, and its timestamp. None if the mark is stale, or no
-        timer is pending."""
+    def pending(self, name: str, changed_after: int | None = None) -> tuple[bytes, int, int] | None:
+        """The record of a stream's or the queue's mark, its timestamp and its log index. None if the mark
+        is stale, or if no timer is pending and the record is not after the index `changed_after`."""
         own = stream_mark_of(name)
         mark = self._mark(own)
-        if mark is None or not mark.position or (name != own and mark.position != queued_at(name)):
+        if mark is None or (name != own and mark.position != queued_at(name)):
             return None
-        return self._decoded.at(mark, own)
+        if not mark.position and (changed_after is None or mark.index <= changed_after):
+            return None
+        return *self._decoded.at(mark, own), mark.index
 
     def _mark(self, name: str) -> MarkAt | None:
         bound, appends = self._point

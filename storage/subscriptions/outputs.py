@@ -5,20 +5,21 @@ repeated. That keeps bulk appends cheap, but a batch handler cannot repeat an ap
 failed attempt or a reset it gets other batches. So while a batch handler runs, the client and the
 repositories send each event as a part of its own, which indexes every id. If some ids are stored already,
 the `EventIdConflict` lists the events that are stored with the same content, and the rest is sent again.
-So are the changes of timers that the stored events were appended without.
+So are the changes of timers that the stored events were appended without. The others are
+sent as `repeated_timers`, so that the node does not set a timer again that may have fired since.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest, StreamCheck
 from allsource.storage.model.append_fields import options_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
-from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected
+from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected, UpgradeRequired
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.timed_append import TIMERS_UNCHANGED
@@ -93,13 +94,20 @@ async def _append_missing(request: AppendRequest, send: Send, results: list[Appe
     """Send the request until each of its events is stored, and add what is known of them to `results`."""
     whole = request
     owed: set[tuple[str, str]] = set()  # the timers that were not changed with the stored events
+    if request.timers:
+        try:
+            if not (result := await send(request)).duplicate:
+                results.append(result)
+                return
+        except EventIdConflict as conflict:
+            owed = _unchanged_in(conflict)
     while request.parts:
         try:
-            results.append(await send(request))
+            results.append(await _send_again(request, owed, send))
         except EventIdConflict as conflict:
-            if conflict.details.get("reason") == TIMERS_UNCHANGED:
+            if unchanged := _unchanged_in(conflict):
                 # Some ids are stored, so the next attempt writes nothing, and only tells which.
-                owed.update((stream, name) for stream, name in conflict.details["timers"])
+                owed |= unchanged
                 request = _with_timers(request, whole, _timers_in(request) - owed)
                 continue
             stored = _stored_in(conflict, request)
@@ -113,6 +121,19 @@ async def _append_missing(request: AppendRequest, send: Send, results: list[Appe
         request = _without(request, stored)
         request = _with_timers(request, whole, _timers_in(request) | owed)
     # The events were stored with further ones, by a longer batch. Its changes of timers are the newer ones.
+
+
+async def _send_again(request: AppendRequest, owed: set[tuple[str, str]], send: Send) -> AppendResult:
+    """Send a request whose timers, except the `owed` ones, may have been set with its stored events."""
+    if repeated := tuple(each[:2] for each in request.timers if each[:2] not in owed):
+        with suppress(UpgradeRequired):  # release 0.4 cannot tell
+            return await send(request._replace(repeated_timers=repeated))
+    return await send(request)
+
+
+def _unchanged_in(conflict: EventIdConflict) -> set[tuple[str, str]]:
+    is_listed = conflict.details.get("reason") == TIMERS_UNCHANGED
+    return {(stream, name) for stream, name in conflict.details["timers"]} if is_listed else set()
 
 
 def _timers_in(request: AppendRequest) -> set[tuple[str, str]]:

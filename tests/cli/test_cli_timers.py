@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from datetime import UTC, datetime, timedelta
@@ -14,6 +15,7 @@ from allsource.cli.transfer import export
 from allsource.config.load import load_settings
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.times import rfc3339
+from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
 from tests.support.backups import Site
 from tests.support.trading import running
@@ -142,6 +144,100 @@ def test_an_export_without_its_timer_lines_is_refused(start):
         source.write([{"timer": line["timer"] | broken} for line in lines if "timer" in line])
         assert "line 1" in target.load(status=1)
     assert pending(target) == []
+
+
+def fire(cluster, stream, name):
+    cluster.db.append(stream, event(), timers=[timer(name, NOW)])
+    wait(lambda: name not in [each.name for each in cluster.db.timers(stream)])
+
+
+def has_fired(cluster, stream, name):
+    """Cancels the timer, unless it has fired."""
+    try:
+        cluster.db.append(stream, [], cancel_timers=[name])
+    except TimerFired:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("options", [(), ("--keep-times",), ("--sort",)], ids=["plain", "times", "sorted"])
+def test_an_import_knows_which_timers_have_fired(start, options):
+    source, target = start(), start()
+    streams = ["stays", "is set again", "is deleted"]
+    for stream in streams:
+        fire(source, stream, "t")
+    source.export()
+    target.load(*options)
+    assert all(has_fired(target, stream, "t") for stream in streams)
+
+    source.db.append("is set again", event(), timers=[timer("t")], cancel_timers=["other"])
+    source.db.append("is set again", event(), cancel_timers=["t"])
+    source.db.delete("is deleted")
+    fire(source, "later", "t")
+    source.export()
+    size = source.file.stat().st_size
+    source.export()
+    assert source.file.stat().st_size == size, "nothing has changed"
+    written = [line["ended_timers"]["stream"] for line in source.lines() if "ended_timers" in line]
+    assert written.count("stays") == 1
+    target.load(*options)
+    assert [each for each in (*streams, "later") if has_fired(target, each, "t")] == ["stays", "later"]
+    assert target.verify() == []
+
+    target.db.erase("stays")
+    target.load("--again", "--skip-deleted", *options)
+    assert not has_fired(target, "stays", "t"), "a repeated import must not undo the erasure"
+
+
+def test_a_deletion_during_an_export_forgets_the_fired_timers(start, monkeypatch):
+    source, target, pending_at = start(), start(), export.pending_at
+    fire(source, "a", "t")
+
+    async def late(*arguments):
+        source.db.delete("a")
+        return await pending_at(*arguments)
+
+    monkeypatch.setattr(export, "pending_at", late)
+    source.export()
+    target.load()
+    assert not has_fired(target, "a", "t")
+
+
+async def handle_batch(cluster, stream, events, timers):
+    async with cluster.node.client() as client:
+        with batch_handler():
+            await client.append(stream, events, timers=timers)
+
+
+def test_a_batch_that_is_handled_again_after_an_import_revives_no_timer(start):
+    source, target = start(), start()
+    timers = {"fired": timer("t", NOW), "cancelled": timer("t")}
+    outputs = {stream: [event()] for stream in timers}
+    for stream, events in outputs.items():
+        asyncio.run(handle_batch(source, stream, events, [timers[stream]]))
+    source.db.append("cancelled", [], cancel_timers=["t"])
+    wait(lambda: not pending(source))
+    source.export()
+    target.load()
+    for stream, events in outputs.items():
+        for batch in (events, [*events, event()]):
+            asyncio.run(handle_batch(target, stream, batch, [timers[stream]]))
+            assert pending(target) == []
+    assert [each.type for each in target.db.stream("fired")].count("Due") == 1
+
+
+def test_an_export_without_its_ended_timers_is_refused(start):
+    source, target = start(), start()
+    fire(source, "a", "t")
+    source.export()
+    lines = source.lines()
+    source.write([line for line in lines if "ended_timers" not in line])
+    assert "--partial" in target.load(status=1)
+    (ended,) = (line["ended_timers"] for line in lines if "ended_timers" in line)
+    for broken in ({"stream": "$a"}, {"fired": ["AAAA"]}, {"history": ended["fired"]}, {"unknown": 1}):
+        source.write([{"ended_timers": ended | broken}])
+        assert "line 1" in target.load(status=1)
+    assert not has_fired(target, "a", "t")
 
 
 def test_a_parquet_export_says_that_it_leaves_timers_out(start, tmp_path):

@@ -26,6 +26,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.timer_records import HISTORY_MAX
 from allsource.storage.model.timers import TIMER_BYTES_MAX, TIMERS_MAX, Timer
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import batch_handler
@@ -165,12 +166,88 @@ class TimerContract:
             await api.append(order, [], timers=[each])
         moved = await api.timers(order)
         assert (await api.append(order, [], timers=[late])).duplicate
-        with pytest.raises(EventIdConflict, match="new id"):
+        with pytest.raises(
+            EventIdConflict
+        ) as raised:  # it may be a late retry, which must not undo the move
             await api.append(order, [], timers=[early])
+        assert raised.value.details["reason"] == "timer_moved"
         assert await api.timers(order) == moved
         await api.append(order, [], timers=[timer("t", early.due)])
         assert (await api.timers(order))[0].due < moved[0].due
         assert (await api.append(order, [], timers=[late])).duplicate, "another event has replaced it"
+
+    async def test_an_append_with_an_event_moves_a_timer_back(self, api: Any, order: str) -> None:
+        early = timer("t", datetime(2300, 5, 1, tzinfo=UTC))
+        late, postponed = early._replace(due=datetime(2300, 6, 1, tzinfo=UTC)), event()
+        for events, each in ((event(), early), (postponed, late), (event(), early)):
+            await api.append(order, events, timers=[each])
+        assert (await api.append(order, postponed, timers=[late])).duplicate
+        assert [each.due for each in await api.timers(order)] == [early.due]
+
+    async def test_unmade_changes_are_detected_after_other_timers_have_changed(
+        self, api: Any, order: str
+    ) -> None:
+        placed, timers = event(), [timer("fires", NOW), timer("stays"), timer("goes")]
+        await api.append(order, event(), timers=[timer("earlier")])
+        await api.append(order, placed, timers=timers)
+        await api.append(order, event(), timers=[timer("later")], cancel_timers=["goes"])
+        await after_firing(api, order, "earlier", "stays", "later")
+        with pytest.raises(EventIdConflict) as raised:
+            await api.append(
+                order,
+                placed,
+                timers=[timer("new"), timer("earlier")],
+                cancel_timers=["stays", "fires", "later"],
+            )
+        unmade = [name for _, name in raised.value.details["timers"]]
+        assert unmade == ["earlier", "fires", "new", "stays"]
+        assert (await api.append(order, placed, timers=timers)).duplicate
+
+    @pytest.mark.parametrize("count", [HISTORY_MAX - 1, HISTORY_MAX, HISTORY_MAX + 1])
+    async def test_a_retry_is_recognized_beyond_the_history(self, api: Any, order: str, count: int) -> None:
+        appends = [(event(), [timer(f"{name}{n}") for n in range(count)]) for name in "ab"]
+        for done, (placed, timers) in enumerate(appends, 1):
+            await api.append(order, placed, timers=timers)
+            for placed_before, timers_before in appends[:done]:
+                assert (await api.append(order, placed_before, timers=timers_before)).duplicate
+        await api.delete(order)
+
+    async def test_a_longer_batch_sets_only_its_new_timers(self, api: Any, order: str) -> None:
+        first, second, third = event(), event(), event()
+        made = [timer("fires", NOW), timer("is cancelled")]
+        with batch_handler():
+            await api.append(order, first, timers=[*made, timer("idle", NOW)])
+            await after_firing(api, order, "is cancelled")
+            await api.append(order, [], cancel_timers=["is cancelled"])
+            await api.append(order, [first, second], timers=[*made, timer("idle"), timer("new")])
+            await api.append(order, [first, second, third], timers=made)
+        fired = [
+            each.json() for each in await after_firing(api, order, "idle", "new") if each.type == "Due"
+        ]
+        assert fired == ["fires", "idle"]
+
+    async def test_merged_batches_make_only_the_missing_changes(self, api: Any, order: str) -> None:
+        first, second = event(), event()
+        with batch_handler():
+            await api.append(order, first, timers=[timer("fires", NOW)])
+            await api.append(order, second, timers=[timer("payment")])
+            before = await after_firing(api, order, "payment")
+            await api.append(
+                order, [first, second], timers=[timer("fires", NOW)], cancel_timers=["payment"]
+            )
+        assert await after_firing(api, order) == before
+
+    @pytest.mark.parametrize(
+        "start", [timedelta(0), datetime(2300, 1, 1, tzinfo=UTC)], ids=["delay", "time"]
+    )
+    async def test_a_repeated_batch_moves_a_timer(self, api: Any, order: str, start: Any) -> None:
+        billed, seen = event(), []
+        with batch_handler():
+            for due, data in ((NEVER, 1), (NEVER, 1), (2 * NEVER, 1), (2 * NEVER, 1)):
+                await api.append(order, billed, timers=[timer("t", start + due, data)])
+                seen += await api.timers(order)
+        assert seen[::2] == seen[1::2]
+        assert seen[2].due >= seen[0].due + NEVER
 
     async def test_stored_events_with_other_timer_changes_are_no_retry(self, api: Any, order: str) -> None:
         placed, paid = event(), event("Paid")

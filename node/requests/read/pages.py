@@ -27,6 +27,7 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.storage.model.group_filter import GroupFilter
+from allsource.storage.model.timer_records import ended_in, may_have_ended
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
@@ -105,11 +106,23 @@ class Pages(LogReader):
         if request.at_position is not None:
             point, last = as_of_position(self._log, partition, min(request.at_position, last), bound)
         streams, next_after = timer_page(
-            self._log, partition, point, request.after, stream=request.stream, by_time=request.by_time
+            self._log,
+            partition,
+            point,
+            request.after,
+            stream=request.stream,
+            by_time=request.by_time,
+            changed_after=request.fired_after,
         )
-        return TimersPage(
-            partition, last, tuple([(each.stream, each.pending) for each in streams]), next_after
-        )
+        pending = tuple([(each.stream, each.pending) for each, _ in streams if each.pending])
+        if (after := request.fired_after) is None:
+            return TimersPage(partition, last, pending, next_after)
+        fired = [
+            (each.stream, each.fired, ended_in(each))
+            for each, index in streams
+            if index > after and (after or may_have_ended(each))
+        ]
+        return TimersPage(partition, last, pending, next_after, tuple(fired), point.whole_index)
 
     def _stats(self, request: ReadStats, bound: int) -> StatsPage:
         infos, next_after, _ = self.streams(request.partition, "", request.after, STREAMS_MAX, bound)

@@ -435,8 +435,10 @@ class Batcher:
             self._retry(context)
             return
         newest_us = self._replica.last_timestamp_us(partition)
-        if timestamp_us < newest_us and request.parts[0].stream.startswith(DELETIONS):
-            timestamp_us = newest_us  # an export lists its deletions after its events
+        if timestamp_us < newest_us and (
+            not request.parts or request.parts[0].stream.startswith(DELETIONS)
+        ):
+            timestamp_us = newest_us  # an export lists its deletions and ended timers after its events
         else:
             try:
                 time_of_append(partition, timestamp_us, newest_us, self._timestamp_us)

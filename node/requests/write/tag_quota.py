@@ -39,7 +39,7 @@ def charge_quota(
             tag = tag_of(part.stream)
             size = sum([chunk.stored_size for chunk in part.chunks]) + label_bytes([part.labels])
             added[tag] = added.get(tag, 0) + size
-    if request is not None and (request.timers or request.cancelled_timers):
+    if request is not None and (request.timers or request.cancelled_timers or request.fired_timers):
         for tag, size in _timer_bytes(new, request, marks):
             added[tag] = added.get(tag, 0) + size
     moved = []

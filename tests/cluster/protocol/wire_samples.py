@@ -81,7 +81,7 @@ from allsource.storage.model.finding import FindEvents, FoundPage, Scope
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.labels import Match
 from allsource.storage.model.timer_records import StoredTimer
-from allsource.storage.model.timers import CancelTimer, Firing, SetTimer
+from allsource.storage.model.timers import CancelTimer, FiredTimers, Firing, SetTimer
 from tests.storage.logs import new_append
 
 SECRET = "the cluster's secret"
@@ -173,6 +173,9 @@ REQUESTS: list[Request] = [
         cancelled_timers=(CancelTimer("order-1", "reminder", b"an id of 16 byte"),),
     ),
     AppendRequest((), partition=3, firing=Firing(7)),
+    AppendRequest((), fired_timers=FiredTimers("order-1", (b"8 bytes!",), (b"an older",), 2, (bytes(24),))),
+    AppendRequest((), repeated_timers=(("order-1", "payment"),)),
+    ReadTimers(3, at_position=9, fired_after=0),
 ]
 
 RUN = ChunkSlice("account-1", 1, 10, 0, 1_700_000_000_000_000, 0, 2, CHUNK)
@@ -214,6 +217,7 @@ RESULTS: list[Result | AllsourceError] = [
     TimersPage(
         3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
     ),
+    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),)),), 12),
 ]
 
 

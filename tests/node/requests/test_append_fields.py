@@ -17,7 +17,7 @@ from allsource.node.requests.context import RequestContext
 from allsource.storage.model.append import AppendRequest, StreamCheck, append_part, may_change_timers
 from allsource.storage.model.append_fields import cost_of, held_bytes, is_plain, options_in, wire_bytes
 from allsource.storage.model.packing import pack
-from allsource.storage.model.timers import Firing, cancellations_of, timers_of
+from allsource.storage.model.timers import FiredTimers, Firing, cancellations_of, timers_of
 from tests.node.users import grant
 
 NAMES = [f"other-{number}".ljust(128, "x") for number in range(32)]
@@ -53,6 +53,10 @@ FIELDS = {
     "cancelled_timers": Field(tuple(cancellations_of("other", NAMES)), "append", False),
     "firing": Field(Firing(), None, False),  # the service takes it from no caller
     "condition_history": Field(7, None, False),
+    "fired_timers": Field(
+        FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, ()), "append", False
+    ),
+    "repeated_timers": Field(tuple(("other", name) for name in NAMES), None, False),
 }
 
 

@@ -1,0 +1,74 @@
+"""Timers in a cluster whose nodes change between release 0.4, which ignores their history, and this one."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from allsource.client import Client, NewEvent, Timer, TimerFired
+from allsource.storage.subscriptions.outputs import batch_handler
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, wait_for
+from tests.releases.builds import FORMAT_4, build_of, upgrade
+
+pytestmark = pytest.mark.tooling
+
+STREAMS = [f"order-{number}" for number in range(6)]
+
+
+async def test_both_releases_continue_the_timers_of_the_other(clusters: Clusters, tmp_path: Path) -> None:
+    cluster = await clusters.adopt(clusters.config(3, partitions=3))
+    release = build_of(FORMAT_4)
+    release.put_into(cluster, "n3")
+    await cluster.start_all()
+    appends: list[tuple[str, NewEvent, list[Timer]]] = []
+
+    async def play(client: Client, turn: int) -> None:
+        """Repeat all earlier appends. Then set a timer that fires, and one that the next turn cancels."""
+        for stream, event, timers in appends:
+            with batch_handler():
+                assert (await client.append(stream, event, timers=timers)).duplicate
+        for stream in STREAMS:
+            fires = Timer(f"fires-{turn}", timedelta(0), NewEvent.json("Due", turn))
+            waits = Timer(f"waits-{turn}", timedelta(days=1), NewEvent.json("Due", "never"))
+            appends.append((stream, event := NewEvent.json("Placed"), [fires, waits]))
+            await client.append(stream, event, timers=[fires, waits], cancel_timers=[f"waits-{turn - 1}"])
+
+        async def have_fired() -> bool:
+            return [each.name async for each in client.scan_timers()] == [waits.name] * len(STREAMS)
+
+        await wait_for(cluster, have_fired, "the timers to fire")
+
+    async def export(name: str) -> tuple[int, int]:
+        """The numbers of lines with pending and with ended timers."""
+        words = "export", str(tmp_path / name), "--config", str(cluster.config)
+        command = await asyncio.create_subprocess_exec(sys.executable, "-m", "allsource.node.cli", *words)
+        assert await command.wait() == 0
+        lines = list(map(json.loads, (tmp_path / name).read_text().splitlines()))
+        return sum("timer" in line for line in lines), sum("ended_timers" in line for line in lines)
+
+    async def restart(old: list[str]) -> None:
+        for node in cluster.ids:
+            assert await end(cluster, node) == 0
+        upgrade(cluster)
+        for node in old:
+            release.put_into(cluster, node)
+        await cluster.start_all()
+
+    for turn, old in enumerate((None, ["n1", "n2"], [])):
+        if old is not None:
+            await restart(old)
+        async with Client(cluster.addresses, secret=CLIENT_SECRET, timeout_s=PATIENCE_S) as client:
+            await play(client, turn)
+            for stream in STREAMS:
+                fired = [each.json() async for each in client.stream(stream) if each.type == "Due"]
+                assert fired == list(range(turn + 1))
+                with pytest.raises(TimerFired):
+                    await client.append(stream, [], cancel_timers=["fires-0"])
+        pending, ended = await export(f"turn-{turn}.jsonl")
+        assert pending == len(STREAMS)
+        assert ended == len(STREAMS) or (ended == 0 and old != []), "a node of 0.4 cannot list them"
