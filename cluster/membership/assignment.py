@@ -24,7 +24,7 @@ until its successor is ready, and then one whose other replicas share the fewest
 receiver, so that two lost nodes have few partitions in common.
 
 The map's own partition is assigned last and separately, to at most `CONTROL_VOTERS_MAX` members on
-different machines, spread over the zones.
+different machines, spread over the zones. Three vote instead if that keeps its quorum out of one zone.
 
 It takes 1 to 2 ms for 32 partitions, and 0.1 to 0.3 s for a thousand.
 """
@@ -51,9 +51,13 @@ def found(
 ) -> Rows:
     """The rows of a new cluster. `members` maps each node id to its zone, in the order of the map. A
     machine with an empty zone counts as a zone of its own. `machines` has the nodes that share a machine
-    (`Member.machine`)."""
+    (`Member.machine`).
+
+    Founders of different releases must compute the same rows. The map's own partition therefore starts with
+    all its voters, and `changes.spread_control` reduces them if necessary."""
     dealt = replica_sets(tuple(members), partitions, replication_factor)
-    return assign((*dealt, ()), members, replication_factor, machines)
+    *rows, _ = assign((*dealt, ()), members, replication_factor, machines)
+    return (*rows, _voters((), members, _machine_of(members, machines), CONTROL_VOTERS_MAX))
 
 
 def assign(
@@ -65,17 +69,42 @@ def assign(
     """The rows after a change. `rows` are the current ones; `members` are the nodes that may host replicas,
     as in `found`."""
     *partitions, control = rows
-    machine_of = {node: (machines or {}).get(node) or node for node in members}
-    deal = _Assignment(partitions, members, machine_of, replication_factor)
+    deal = _Assignment(partitions, members, _machine_of(members, machines), replication_factor)
     deal.fill()
     deal.level()
-    votes = _Assignment([control], members, machine_of, control_voters(len(set(machine_of.values()))))
+    return (*_with_owners(deal.rows, members), assign_control(control, members, machines))
+
+
+def assign_control(
+    row: Sequence[str], members: Mapping[str, str], machines: Mapping[str, str] | None = None
+) -> tuple[str, ...]:
+    """The voters of the map's own partition after a change. If three of five would be in one zone, three
+    voters in three zones are better: they survive any zone (rule 47)."""
+    machine_of = _machine_of(members, machines)
+    most, three = (_voters(row, members, machine_of, size) for size in (CONTROL_VOTERS_MAX, 3))
+
+    def is_spread(voters: Sequence[str]) -> bool:
+        zones = [members[node] for node in voters if members[node]]
+        return all(2 * zones.count(zone) <= len(voters) for zone in zones)
+
+    return three if is_spread(three) and not is_spread(most) else most
+
+
+def _voters(
+    row: Sequence[str], members: Mapping[str, str], machine_of: Mapping[str, str], size_max: int
+) -> tuple[str, ...]:
+    size = min(size_max, control_voters(len(set(machine_of.values()))))
+    votes = _Assignment([row], members, machine_of, size)
     votes.fill()
-    return (*_with_owners(deal.rows, members), tuple(votes.rows[0]))
+    return tuple(votes.rows[0])
+
+
+def _machine_of(members: Mapping[str, str], machines: Mapping[str, str] | None) -> dict[str, str]:
+    return {node: (machines or {}).get(node) or node for node in members}
 
 
 def control_voters(machines: int) -> int:
-    """How many members vote in the map's partition. Four would tolerate no more failures than three."""
+    """The most voters of the map's partition. Four would tolerate no more failures than three."""
     return 3 if machines == 4 else min(machines, CONTROL_VOTERS_MAX)
 
 

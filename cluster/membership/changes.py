@@ -1,15 +1,16 @@
 """Every change of the cluster map, each a pure function from one map to the next.
 
-  founding_map  version 0, from the founders' config file
-  apply         make the members those of a config file: joins and departures in one change
-  join          a node asks to join, with its data directory
-  leave         drain a member: the others take over its replicas
-  take_out      remove a dead member immediately
-  replace       a member's data directory is lost: a new one may take its node id
-  lose          the same, without the safety checks
-  renew         one replica of one partition is corrupt: its node starts a new one
-  reassign      redistribute the replicas, for example after a zone changed
-  settle        all reassignments are done: joining nodes become members, leaving ones are removed
+  founding_map    version 0, from the founders' config file
+  apply           make the members those of a config file: joins and departures in one change
+  join            a node asks to join, with its data directory
+  leave           drain a member: the others take over its replicas
+  take_out        remove a dead member immediately
+  replace         a member's data directory is lost: a new one may take its node id
+  lose            the same, without the safety checks
+  renew           one replica of one partition is corrupt: its node starts a new one
+  reassign        redistribute the replicas, for example after a zone changed
+  spread_control  take the quorum of the map's own partition out of one zone
+  settle          all reassignments are done: joining nodes become members, leaving ones are removed
 
 Each returns the next version of the map, or *the same object* if nothing changes, so a retry is harmless.
 Otherwise it raises `InvalidRequest` with advice. None of them moves data: each group's leader works toward
@@ -26,7 +27,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace as changed
 
-from allsource.cluster.membership.assignment import assign, found
+from allsource.cluster.membership.assignment import assign, assign_control, found
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.config.schema import NODES_MAX, Settings
@@ -173,6 +174,15 @@ def reassign(now: ClusterMap) -> ClusterMap:
     """Redistribute the replicas over the current members."""
     following = _next(now, now.members)
     return now if following.replicas == now.replicas else following
+
+
+def spread_control(now: ClusterMap) -> ClusterMap:
+    """Reduce the voters of the map's own partition if one zone holds their quorum, and need not. A founding
+    map can be like that, and so can a map that release 0.4 made."""
+    staying = [member for member in now.members if member.state is not MemberState.LEAVING]
+    *rows, control = map(now.nodes_of, range(len(now.replicas)))
+    fewer = assign_control(control, _zones(staying), _machines(staying))
+    return now.with_rows([*rows, fewer]) if len(fewer) < len(control) else now
 
 
 def settle(now: ClusterMap) -> ClusterMap:

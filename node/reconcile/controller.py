@@ -4,9 +4,9 @@ A change is a pure function of the map (`cluster.membership.changes`). It is com
 version and appended with optimistic concurrency, so of two concurrent changes one is recomputed. Any node
 can make a change, because the append is routed to the control partition's leader.
 
-That leader also takes the automatic steps: it stores the first version, promotes joining nodes that have
-caught up, and removes nodes that have finished leaving. Each step depends only on the map and the Raft
-groups, so a new leader continues where the last one stopped.
+That leader also takes the automatic steps: it stores the first version, spreads its own voters over the
+zones, promotes joining nodes that have caught up, and removes nodes that have finished leaving. Each step
+depends only on the map and the Raft groups, so a new leader continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ OVERLOADED_PAUSE_S = 0.5
 
 def _first(now: ClusterMap) -> ClusterMap:
     """The founding map as the first event of its stream."""
-    return now if now.version else replace(now, version=1)
+    return now if now.version else replace(changes.spread_control(now), version=1)
 
 
 def _next_version(now: ClusterMap) -> ClusterMap:
@@ -227,6 +227,8 @@ class Controller:
         if present.version == 0:
             founders = [member for member in present.members if not changes.is_awaited(member)]
             return _first if all(member.replica_id for member in founders) else None
+        if changes.spread_control(present) is not present:
+            return changes.spread_control
         has_transitions = any(member.state is not MemberState.MEMBER for member in present.members)
         return self._settle if has_transitions and groups.is_settled() else None
 

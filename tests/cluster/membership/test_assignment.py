@@ -150,6 +150,13 @@ def best_zone_spread(among: Mapping[str, str], size: int) -> list[int]:
     return min(replicas_per_zone(some, among) for some in itertools.combinations(among, size))
 
 
+def control_size(among: Mapping[str, str]) -> int:
+    """Three voters, if five would give a zone a quorum and three need not."""
+    size = control_voters(len(among))
+    is_crowded = size == 5 and best_zone_spread(among, 5)[0] >= 3
+    return 3 if is_crowded and best_zone_spread(among, 3)[0] == 1 else size
+
+
 @given(histories(ZONES))
 def test_replicas_are_spread_over_the_available_zones(
     history: tuple[int, int, list[dict[str, str]]],
@@ -160,7 +167,7 @@ def test_replicas_are_spread_over_the_available_zones(
         rows = assign(rows, now, factor)
         least = best_zone_spread(now, min(factor, len(now)))
         assert all(replicas_per_zone(row, now) == least for row in rows[:-1])
-        assert replicas_per_zone(rows[-1], now) == best_zone_spread(now, control_voters(len(now)))
+        assert replicas_per_zone(rows[-1], now) == best_zone_spread(now, control_size(now))
         assert assign(rows, now, factor) == rows
 
 
@@ -205,13 +212,16 @@ def test_no_two_replicas_share_a_machine(
     for zones in steps:
         machines = processes({machine: random.randint(1, 4) for machine in zones})
         now = {node: zones[machine] for node, machine in machines.items()}
+        voters = control_size(zones) if rows else control_voters(len(zones))
         rows = assign(rows, now, factor, machines) if rows else found(now, partitions, factor, machines)
-        sizes = [*[min(factor, len(zones))] * partitions, control_voters(len(zones))]
+        sizes = [*[min(factor, len(zones))] * partitions, voters]
         for row, size in zip(rows, sizes, strict=True):
             hosts = tuple({machines[node] for node in row})
             assert len(row) == len(hosts) == size
             assert replicas_per_zone(hosts, zones) == best_zone_spread(zones, size)
-        assert assign(rows, now, factor, machines) == rows
+        again = assign(rows, now, factor, machines)
+        assert again[:-1] == rows[:-1]
+        assert again[-1] == rows[-1] or voters != control_size(zones), "only after a founding"
 
 
 @pytest.mark.parametrize("count", [2, 4, 8])

@@ -10,6 +10,7 @@ import pytest
 import structlog
 
 from allsource.cluster.membership import changes
+from allsource.cluster.membership.assignment import found
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap, Member
 from allsource.cluster.protocol.requests import (
     AppendRequest,
@@ -326,3 +327,18 @@ async def test_growth_that_a_member_does_not_allow_changes_nothing_and_other_cha
     await case.controller.change(lambda now: changes.leave(now, "n3"))
     case.members_max = 4
     assert len((await case.controller.change(lambda now: changes.join(now, NEWCOMER))).members) == 4
+
+
+@pytest.mark.parametrize("version", [0, 1], ids=["at the founding", "after an upgrade"])
+async def test_the_leader_takes_the_quorum_of_the_map_out_of_one_zone(version: int) -> None:
+    case, zones = Case(), dict(zip(["n1", "n2", "n3", "n4", "n5"], "aaabc", strict=True))
+    members = tuple(Member(node, node, 7000, 8000, zone, f"r-{node}") for node, zone in zones.items())
+    case.map = before = replace(case.map, version=version, members=members, replicas=found(zones, 8, 3))
+    case.versions = [before] * version
+    assert len(before.replicas[-1]) == 5
+    await case.poll()
+    case.map = after = case.versions[-1]
+    assert sorted(zones[node] for node in after.nodes_of(after.control)) == ["a", "b", "c"]
+    assert (after.version, after.replicas[:-1]) == (version + 1, before.replicas[:-1])
+    await case.poll()
+    assert case.versions[-1] is after
