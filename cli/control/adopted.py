@@ -100,9 +100,10 @@ def _stat(pid: int) -> list[str]:
 
 
 def _is_alive(pid: int) -> bool:
-    """Whether the process exists and is not merely waiting to be reaped by its parent."""
+    """Whether the process exists and is not merely waiting to be reaped by its parent. It shows as a
+    zombie once its main thread has ended, but keeps its ports and locks until the last thread has."""
     fields = _stat(pid)
-    return bool(fields) and fields[0] not in "ZX"
+    return bool(fields) and (fields[0] not in "ZX" or int(fields[17]) > 1)
 
 
 class AdoptedNode:

@@ -253,3 +253,20 @@ async def test_the_drill_never_starts_a_node_that_its_launch_restarts(
             await launch.wait()
             if (pid := listener(settings.port)) is not None:
                 os.kill(pid, signal.SIGKILL)
+
+
+async def test_a_process_is_alive_until_its_last_thread_has_ended() -> None:
+    """A killed node passes through this state, in which its data directory is still locked."""
+    code = (
+        "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(100,)).start();"
+        " ctypes.CDLL(None).pthread_exit(None)"
+    )
+    node = NodeProcess("n", [sys.executable, "-c", code])
+    node.start()
+    try:
+        await until(lambda: adopted._stat(node.pid)[0] == "Z", TIMEOUT_S, "the main thread to end")
+        assert adopted._is_alive(node.pid)
+        node.kill()
+        await until(lambda: not adopted._is_alive(node.pid), TIMEOUT_S, "the other thread to end")
+    finally:
+        kill_all([node])

@@ -91,9 +91,12 @@ async def launched(config: Path, *options: str) -> AsyncIterator[Launch]:
 
 
 def exists(pid: int) -> bool:
-    """Whether a process is alive. A zombie is not."""
+    """Whether a process is alive. A zombie is not, unless only its main thread has ended: the other threads
+    still hold its locks and ports."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
         return False
-    return stat[stat.rindex(")") + 2] not in "ZX"
+    fields = stat[stat.rindex(")") + 2 :].split()
+    state, threads = fields[0], int(fields[17])
+    return state not in "ZX" or threads > 1
