@@ -103,6 +103,8 @@ def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[Group
             else ""
         )
         say(f"timers in the replicas of {status.node}: {timers.pending:,} pending{late}")
+        if timers.waiting:
+            say(f"TIMERS cannot fire: {timers.waiting}")
     echo_table("", NODE_COLUMNS, node_rows(status))
     if len(machines := status.machines()) < len(status.nodes):
         for machine, nodes in machines.items():

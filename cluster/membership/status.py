@@ -123,6 +123,9 @@ class TimerCounts(Status, frozen=True, kw_only=True):
         _Count, Meta(description="Due for over a second. In a long backlog, only the first are counted.")
     ] = 0
     late_ms: Annotated[_Count, Meta(description="For how long the first overdue timer has waited.")] = 0
+    waiting: Annotated[
+        str, Meta(description="Why overdue timers cannot fire. Empty if this node knows of no obstacle.")
+    ] = ""
 
 
 class ClusterView(Status, frozen=True, kw_only=True):

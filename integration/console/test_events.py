@@ -160,7 +160,8 @@ def test_timers_are_listed_for_the_store_and_for_their_stream(page, cluster):
 def test_overdue_timers_are_marked_and_the_overview_warns(page, cluster):
     def late_status(route):
         status = route.fetch().json()
-        route.fulfill(json={**status, "timers": {"pending": 9, "overdue": 7, "late_ms": 600_000}})
+        timers = {"pending": 9, "overdue": 7, "late_ms": 600_000, "waiting": "partition 1 has no leader"}
+        route.fulfill(json={**status, "timers": timers})
 
     late = {"stream": "late", "labels": [], **timer("late", 2020)}
     late["event"] |= {"id": str(uuid4()), "metadata": None}
@@ -168,6 +169,7 @@ def test_overdue_timers_are_marked_and_the_overview_warns(page, cluster):
     page.route("**/v1/timers?*", lambda route: route.fulfill(json={"timers": [late], "complete": True}))
     open_view(page, cluster, "/")
     expect(page.get_by_role("region", name="Warnings")).to_contain_text("overdue by up to 10 min")
+    expect(page.get_by_role("region", name="Warnings")).to_contain_text("partition 1 has no leader")
     open_view(page, cluster, "/timers")
     expect(timer_rows(page)).to_contain_text(re.compile("Overdue by .* d"))
     page.unroute_all(behavior="ignoreErrors")

@@ -62,6 +62,8 @@ class _Partition:
     """The commit index when the last round started."""
     next_us: int = NEVER
     """When the next stream is due, as of that round."""
+    failure: str = ""
+    """The error code of the last round, if it failed."""
 
 
 class Timers:
@@ -104,11 +106,27 @@ class Timers:
     def counts(self) -> TimerCounts:
         """The timers in this node's replicas, as counted within the last seconds."""
         every = [state.counts for state in self._partitions.values()]
+        reasons = (self._reason_to_wait(*each) for each in self._partitions.items())
         return TimerCounts(
             pending=sum(counts.pending for counts in every),
             overdue=sum(counts.overdue for counts in every),
             late_ms=max((counts.late_ms for counts in every), default=0),
+            waiting=next(filter(None, reasons), ""),
         )
+
+    def _reason_to_wait(self, partition: int, state: _Partition) -> str:
+        """Why the partition's overdue timers cannot fire, for operators. It names no stream."""
+        if not state.counts.overdue:
+            return ""
+        if self._replica.core.leader_of(partition) is None:
+            return f"partition {partition} has no leader"
+        if not state.role[1]:
+            return ""
+        if not self._earliest_us():
+            return _NO_CLOCK
+        if state.failure:
+            return f"partition {partition} rejects their events with `{state.failure}`; see this node's log"
+        return ""
 
     def poll(self) -> None:
         """Start the rounds and counts that are due."""
@@ -164,6 +182,8 @@ class Timers:
             except Corrupt as damage:
                 self._quarantine(partition, damage)
             except AllsourceError as error:
+                if work == self._fire:
+                    state.failure = error.code
                 if self._failures.holds():
                     self._log.warning("timers are postponed", partition=partition, reason=error.message)
             except Exception:
@@ -203,7 +223,7 @@ class Timers:
             next_us = page.next_us
         if failure is not None:
             raise failure
-        state.next_us = next_us
+        state.next_us, state.failure = next_us, ""
         return 0
 
     async def _append(self, request: AppendRequest) -> None:

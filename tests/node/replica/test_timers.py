@@ -121,7 +121,8 @@ async def test_a_full_disk_postpones_timers_and_every_node_reports_them(monkeypa
                 samples = {name: value for name, value, *_ in view.samples()}
                 assert (samples["timers_pending"], samples["timers_fired"]) == (2, 0)
                 assert samples["timers_late_seconds"] >= 1
-        done = {"pending": 1, "overdue": 0, "late_ms": 0}
+            await until(lambda: DiskFull.code in cluster.views["n1"].describe()["timers"]["waiting"])
+        done = {"pending": 1, "overdue": 0, "late_ms": 0, "waiting": ""}
         await until(lambda: all(view.describe()["timers"] == done for view in cluster.views.values()))
         assert sum(member.timers.fired for member in cluster.members.values()) == 1
 
@@ -136,8 +137,21 @@ async def test_a_leader_that_knows_no_other_clock_says_why_timers_wait(monkeypat
             await append(cluster, STREAMS[0], timers=[timer("t", NOW)])
             await until(lambda: log.warning.called)
             assert "reported its clock" in log.warning.call_args.kwargs["reason"]
+            assert "reported its clock" in cluster.views["n1"].describe()["timers"]["waiting"]
             assert not has_fired(cluster, STREAMS[0])
         await until(lambda: has_fired(cluster, STREAMS[0]))
+        assert not timers.counts().waiting
+
+
+async def test_a_replica_without_a_leader_says_why_timers_wait():
+    async with Cluster(3) as cluster:
+        timers = cluster.members["n2"].timers
+        cluster.members["n1"].timers._earliest_us = lambda: 0  # n1 must not fire the timer
+        await append(cluster, STREAMS[0], timers=[timer("t", NOW)])
+        await until(lambda: timers.counts().overdue)
+        for node in ("n3", "n1"):
+            cluster.kill(node)
+        await until(lambda: "has no leader" in timers.counts().waiting)
 
 
 async def test_a_client_cannot_move_the_queue():

@@ -256,7 +256,8 @@ function holds(cluster) {
 
 function overdueTimers({ timers }) {
   if (!(timers?.late_ms > TIMER_LATE_MS_MAX)) return [];
-  const text = "A timer fires when its partition accepts appends. To list the pending timers:";
+  const why = timers.waiting ? `They cannot fire: ${timers.waiting}.` : "A timer fires when its partition accepts appends.";
+  const text = `${why} To list the pending timers:`;
   return { level: "warn", title: `Timers are overdue by up to ${duration(timers.late_ms)}`, steps: [{ text, command: "allsource timers" }] };
 }
 
