@@ -156,7 +156,8 @@ class Limits:
 
     - Requests in flight. Beyond the limit, new ones are rejected (`Overloaded`).
     - Unread responses and incomplete frames of native clients. The connection that holds most is closed.
-    - Incoming HTTP bodies and unread HTTP responses. Requests are rejected (503).
+    - Incoming HTTP bodies and unread HTTP responses. Requests are rejected (503). The events that are
+      prefetched for HTTP workers count too, and their reads wait.
     """
 
     checkpoints_max: Annotated[int, Count(1, 1000)] = 16

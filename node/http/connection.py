@@ -23,6 +23,7 @@ from typing import TypeVar
 from aiohttp import web
 from aiohttp.http_websocket import WebSocketReader
 
+from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.errors import http_error, internal_error
@@ -237,6 +238,10 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self.transport.abort()
 
     # -- ConnectionContext: calls from request handlers
+
+    @property
+    def budget(self) -> MemoryAccount:
+        return self._listener.budget
 
     def begun(self, has_body: bool) -> None:
         self._ahead = 0

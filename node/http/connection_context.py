@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import TypeVar
 
 from aiohttp import web
+
+from allsource.cluster.budgets.memory import MemoryAccount
 
 _T = TypeVar("_T")
 
@@ -17,6 +20,11 @@ class ConnectionContext:
 
     certified = ""
     """The user that the client's certificate names, if it presented one."""
+
+    @property
+    def budget(self) -> MemoryAccount:
+        """The memory budget that all connections share."""
+        return MemoryAccount(sys.maxsize)
 
     def begun(self, has_body: bool) -> None:
         """The request's headers are complete and a handler has started."""

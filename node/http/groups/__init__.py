@@ -11,5 +11,6 @@ A worker in any language joins a group through a member that a node runs for it:
 
     workers   the worker's routes, which any node forwards to the member's node
     member    the life of such a member, and its lease
+    memory    charges the events that it has prefetched to the memory budget
     batches   turns its handler calls into the batches that the worker fetches and settles
 """

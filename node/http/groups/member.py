@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from allsource.client.consuming.consumer import Consumer, has_start, is_releasing, release
+from allsource.client.consuming.consumer import Consumer, handled_position, has_start, is_releasing, release
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import Options
@@ -75,6 +75,7 @@ class HostedMember:
         access = Access(store, store.feed, store.beat, store.count_lag, Isolation())
         self._consumer = Consumer(access, options, self.batches.handle)
         self._consumer.member = name
+        store.feed.handled = partial(handled_position, self._consumer)
         self._now = asyncio.get_running_loop().time
         self.renew()
         self._work = asyncio.create_task(self._consume())
@@ -116,6 +117,7 @@ class HostedMember:
             self._check_running()
             self.renew()
             self._abandon_released()
+            self._store.feed.poll()
             batch = self.batches.fetch()
             if batch is not None and not await self._is_current(batch, is_connected):
                 continue
@@ -193,6 +195,7 @@ class HostedMember:
         try:
             while not self.is_ending:
                 self._abandon_released()
+                self._store.feed.poll()
                 await pause(POLL_S, self._ending)
                 if self._now() >= self._expires:
                     self.end_without_worker()

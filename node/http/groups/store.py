@@ -32,8 +32,8 @@ from allsource.node.admission.pipeline import UserAdmission
 from allsource.node.admission.redaction import Reply
 from allsource.node.http.callers import Caller
 from allsource.node.http.connection_context import ConnectionContext
+from allsource.node.http.groups.memory import MemberFeed
 from allsource.node.http.submission import size_of
-from allsource.node.http.subscriptions.feed import ServiceFeed
 from allsource.node.requests.context import RequestSource
 from allsource.node.requests.internal import TIMEOUT_MS, PendingResult
 from allsource.storage.model.append import append_part
@@ -216,8 +216,8 @@ class MemberStore(ServiceStore):
     """The `ConsumerStore` of a member that this node runs for a worker. It outlives the worker's requests,
     so each call has a timeout of its own."""
 
-    def __init__(self, caller: Caller, admission: MemberAdmission, feed: ServiceFeed) -> None:
-        super().__init__(caller, ConnectionContext(), admission, feed.partition_count, 0, local=False)
+    def __init__(self, caller: Caller, admission: MemberAdmission, feed: MemberFeed) -> None:
+        super().__init__(caller, feed.memory, admission, feed.partition_count, 0, local=False)
         self.feed = feed
         self.admission = admission
         self.coordinator_heard = self._loop.time()

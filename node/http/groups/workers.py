@@ -36,18 +36,19 @@ from allsource.node.http import schemas
 from allsource.node.http.bodies import read_ahead, read_object
 from allsource.node.http.callers import Caller, caller_of
 from allsource.node.http.clock import CLOCK_HEADER, advance_clock, clock_in
-from allsource.node.http.connection_context import ConnectionContext, connection_context_of
+from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import shapes
 from allsource.node.http.groups.batches import Batches, Outcome
 from allsource.node.http.groups.member import POLL_S, STOPPING_S, HostedMember
+from allsource.node.http.groups.memory import MemberFeed, MemberMemory
 from allsource.node.http.groups.routes import GROUP_NAME, check_empty
 from allsource.node.http.groups.store import MemberAdmission, MemberStore, ServiceStore
 from allsource.node.http.negotiation import preferred_type
 from allsource.node.http.operations import NEEDS_LEADER, WITH_BODY, Errors, Operation, Parameter, Returns
 from allsource.node.http.queries import TIMEOUTS, Query, group_in, milliseconds
 from allsource.node.http.responses import VALUE_TYPES, answer, events_body, respond
-from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
+from allsource.node.http.subscriptions.feed import FeedService
 from allsource.node.http.subscriptions.subscribe import start_of
 from allsource.node.peer_requests import PeerRequests
 from allsource.storage.model.errors import (
@@ -120,6 +121,7 @@ class WorkerRoutes:
     node: str
     peers: PeerRequests | None
     _members: dict[str, tuple[HostedMember, Caller]] = field(default_factory=dict)
+    _memory: MemberMemory | None = None
     _is_draining: bool = False
 
     @Operation(
@@ -156,7 +158,8 @@ class WorkerRoutes:
             caller.check_again()
             if request.transport is None:  # nobody would fetch from the member's partitions
                 raise MemberGone("the worker has disconnected before its member started")
-            member = self._start(caller, admission, options, body.lease_ms)
+            self._memory = self._memory or MemberMemory(context)
+            member = self._start(caller, admission, self._memory, options, body.lease_ms)
             later = undo.pop_all()
         member.task.add_done_callback(lambda _: later.close())
         await member.until_started(timeout_ms / 1000, lambda: request.transport is not None)
@@ -252,7 +255,12 @@ class WorkerRoutes:
             await self.peers.close()
 
     def _start(
-        self, caller: Caller, admission: MemberAdmission, options: Options, lease_ms: int
+        self,
+        caller: Caller,
+        admission: MemberAdmission,
+        memory: MemberMemory,
+        options: Options,
+        lease_ms: int,
     ) -> HostedMember:
         """Start a member, which counts as a connection of its user. Raises `Unavailable`."""
         user, accounts = caller.user, self.admission.accounts
@@ -263,10 +271,7 @@ class WorkerRoutes:
             raise Overloaded(f"this node runs {MEMBERS_MAX} members for HTTP workers; use another node")
         if not user.is_superuser and (refused := accounts.connected(name, user.name)) is not None:
             raise refused
-        selection = options.selection
-        feed = ServiceFeed(
-            self.service, self.partitions, ConnectionContext(), admission, selection, is_charged=False
-        )
+        feed = MemberFeed(self.service, self.partitions, memory, admission, options)
         member = HostedMember(name, MemberStore(caller, admission, feed), options, lease_ms)
         self._members[name] = member, caller
         member.task.add_done_callback(lambda _: self._members.pop(name))

@@ -405,6 +405,14 @@ def release(consumer: Consumer[Any], partition: int) -> None:
         worker.give_up()
 
 
+def handled_position(consumer: Consumer[Any], partition: int) -> int | None:
+    """The position up to which the member has handled a partition; None if it does not hold it."""
+    worker = consumer._held.get(0 if consumer._options.ordered else partition)
+    if isinstance(worker, OrderedWorker):
+        return worker.handled_position(partition)
+    return None if worker is None else worker.progress.position
+
+
 def is_releasing(consumer: Consumer[Any], partition: int) -> bool:
     """Whether the member starts no further events of this partition."""
     worker = consumer._held.get(0 if consumer._options.ordered else partition)

@@ -68,6 +68,10 @@ class OrderedWorker:
         """The positions that were read and are not handled."""
         return sum(partition.behind for partition in self._partitions)
 
+    def handled_position(self, partition: int) -> int:
+        """The position up to which a partition is handled."""
+        return self._partitions[partition].progress.position
+
     @property
     def is_releasing(self) -> bool:
         """Whether it starts no further events."""

@@ -26,7 +26,9 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.client.consuming import attempts, consumer, partition_worker
+from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.node.consumer_groups import coordinator
+from allsource.node.http.connection import HttpConnection
 from allsource.node.http.errors import BatchLost, MemberGone
 from allsource.node.http.groups import member as hosted
 from allsource.node.http.groups import workers
@@ -622,6 +624,56 @@ async def test_invalid_options_are_rejected(client, http):
 
 
 # -- several nodes
+
+
+@pytest.fixture
+def budget(monkeypatch):
+    """The members' budget, apart from that of the requests."""
+    budget = MemoryAccount(256 << 20)
+    monkeypatch.setattr(HttpConnection, "budget", budget)
+    return budget
+
+
+async def until_charged(budget, condition):
+    async def is_met():
+        return condition(budget.total)
+
+    await until(is_met)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_prefetched_events_are_charged_until_they_are_handled(http, client, budget, ordered):
+    member, text = await join(http, ordered=ordered), "x" * 50_000
+    for finish in (partial(member.take, len(STREAMS)), member.leave):
+        for stream in STREAMS:
+            await fill(client, stream, text)
+        await until_charged(budget, lambda total: total > len(STREAMS) * len(text))
+        await finish()
+        await until_charged(budget, lambda total: total == 0)
+
+
+async def test_a_member_holds_one_page_at_a_time_while_the_budget_is_used_up(http, client, budget):
+    budget.change(used := budget.bytes_max // 2)
+    values = [f"{stream} {number} " + "x" * 300_000 for number in range(4) for stream in STREAMS]
+    for value in values:
+        await fill(client, value.split()[0], value)
+    member, taken = await join(http), []
+    while len(taken) < len(values):
+        fetched = await member.next()
+        assert 300_000 < budget.total - used < 1_000_000
+        await member.send("ack", fetched)
+        taken += data_of(fetched)
+    assert sorted(taken, key=lambda value: value.split()[0]) == sorted(values)
+
+
+async def test_an_ordered_member_waits_for_memory_only_while_it_holds_none(http, client, budget):
+    budget.change(budget.bytes_max // 2)
+    for stream in STREAMS:
+        await fill(client, stream, stream)
+    member = await join(http, ordered=True)
+    assert not (await member.fetch("500ms"))["batch"]
+    budget.change(-1)
+    assert await member.take(len(STREAMS)) == STREAMS
 
 
 def url_of(nodes, node_id):

@@ -1,0 +1,149 @@
+"""Charges the events that hosted members have prefetched to the HTTP memory budget.
+
+A page is charged from its arrival until its last event is handled or its partition is released. A page
+that does not fit is discarded, and read again when there is room. Members read ahead only while a quarter
+of the budget is in use, so that slow workers leave room for the next page of others.
+
+No member may wait for memory that only its own progress frees. So a member without a page may always keep
+one. An ordered member needs a page of every partition before it delivers anything, and therefore waits only
+while it has none. Members are charged at most half of the budget even then, because the requests that
+settle their events need the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+from allsource.client.consuming.options import Options
+from allsource.client.consuming.prefetch import size_of
+from allsource.node.admission.pipeline import UserAdmission
+from allsource.node.http.connection_context import ConnectionContext
+from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
+from allsource.storage.model.subscriptions import EventSource, Selection, Span
+
+_T = TypeVar("_T")
+
+
+class MemberMemory(ConnectionContext):
+    """What the members of a node have in place of a connection. `context` is any of the listener's,
+    and supplies its budgets."""
+
+    def __init__(self, context: ConnectionContext) -> None:
+        self._budget, self._work = context.budget, context.work
+        self._held = self._charged = 0
+
+    async def work(self, size: int, run: Callable[[], _T]) -> _T:
+        return await self._work(size, run)
+
+    def hold_page(self, size: int) -> bool:
+        """For a page of a group's own records, which is released at once."""
+        self.hold_ahead(size)
+        return True
+
+    def hold_ahead(self, more: int) -> None:
+        self._held += more
+        charged = min(self._held, self._budget.bytes_max // 2)
+        self._budget.change(charged - self._charged)
+        self._charged = charged
+
+    def has_room(self, *, reads_ahead: bool = False) -> bool:
+        """Whether a member may keep another page."""
+        return self._budget.total < self._budget.bytes_max // (4 if reads_ahead else 2)
+
+
+class MemberFeed(ServiceFeed):
+    """The feed of one member."""
+
+    def __init__(
+        self,
+        service: FeedService,
+        partitions: int,
+        memory: MemberMemory,
+        admission: UserAdmission,
+        options: Options,
+    ) -> None:
+        super().__init__(service, partitions, memory, admission, options.selection, is_charged=False)
+        self.memory = memory
+        self._needs_all_partitions = options.ordered
+        self.handled: Callable[[int], int | None] = lambda partition: None
+        """The position up to which a partition is handled; None if the member does not hold it."""
+        self._pages: dict[int, dict[int, int]] = {}
+        """The sizes of the charged pages, by partition and by the position of their last event."""
+        self._waiting: dict[asyncio.Event, int] = {}
+        """The reads that wait for room, with their partitions."""
+
+    async def follow(
+        self,
+        source: EventSource,
+        first: int,
+        selection: Selection,
+        limit: int,
+        *,
+        waits: bool,
+        history: int,
+    ) -> Span:
+        partition = source.partition
+        follow = partial(super().follow, source, first, selection, limit, waits=waits, history=history)
+        if source.kind != "partition":  # a group's own records
+            return await follow()
+        self._release(partition, lambda last: last >= first)  # the reader has dropped them
+        span = await follow()
+        self._release_handled(partition)
+        if span.events and not self._has_room_for(partition):
+            del span
+            span = await self._with_room(partition, partial(follow, waits=False))
+        if span.events and not self.closing:
+            pages, last = self._pages.setdefault(partition, {}), span.events[-1].position
+            size = sum(map(size_of, span.events))
+            self.memory.hold_ahead(size - pages.get(last, 0))  # an ordered reader can get a page twice
+            pages[last] = size
+        return span
+
+    def poll(self) -> None:
+        """Release the pages that are handled, and resume the reads that have room. Call this regularly."""
+        for partition in self._pages:
+            self._release_handled(partition)
+        for has_room, partition in self._waiting.items():
+            if self._has_room_for(partition):
+                has_room.set()
+
+    def close(self) -> None:
+        for partition in self._pages:
+            self._release(partition, lambda last: True)
+        super().close()
+
+    def _has_room_for(self, partition: int) -> bool:
+        has_pages = any(self._pages.values())
+        if self._needs_all_partitions:
+            return has_pages or self.memory.has_room()
+        if self.memory.has_room(reads_ahead=bool(self._pages.get(partition))):
+            return True
+        is_next = next(iter(self._waiting.values()), partition) == partition
+        return is_next and not has_pages
+
+    async def _with_room(self, partition: int, read: Callable[[], Awaitable[Span]]) -> Span:
+        """Read a page when there is room for it. The read keeps its turn until the page has arrived."""
+        has_room = asyncio.Event()
+        self._waiting[has_room] = partition
+        try:
+            while True:
+                await has_room.wait()
+                span = await read()
+                if not span.events or self._has_room_for(partition):
+                    return span
+                del span
+                has_room.clear()
+        finally:
+            del self._waiting[has_room]
+
+    def _release_handled(self, partition: int) -> None:
+        handled = self.handled(partition)
+        self._release(partition, lambda last: handled is None or last <= handled)
+
+    def _release(self, partition: int, is_gone: Callable[[int], bool]) -> None:
+        pages = self._pages.get(partition, {})
+        for last in list(filter(is_gone, pages)):
+            self.memory.hold_ahead(-pages.pop(last))
