@@ -15,7 +15,8 @@ from allsource.storage.model.entry import GAP, Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.partition import POLICY_STREAM, partition_of
 from allsource.storage.model.restore_deletions import LaterDeletions
-from allsource.storage.model.restore_point import MARGIN_US, DoubtfulTimers, RestorePoint
+from allsource.storage.model.restore_point import MARGIN_US, RestorePoint
+from allsource.storage.model.restore_timers import ScavengedTimers
 from allsource.storage.model.retention import Policies, StoredPolicies, policy_for
 from allsource.storage.model.times import as_microseconds, read_time, rfc3339
 from allsource.storage.rocksdb.restoring import Restore
@@ -67,7 +68,9 @@ class BackupRestore(Restore):
         self._later = self._later_deletions(
             [backup_id for backup_id in ids if backup_id > manifest.id], undelete=undelete
         )
-        self._check_timers(revive_timers=revive_timers)
+        self._timers: dict[int, list[NewAppend]] = {}
+        if until_us is not None:
+            self._find_timers(until_us, revive_timers=revive_timers)
         for partition, later in self._later.items():
             for segment in self._segments(partition):
                 for entry in takewhile(
@@ -130,14 +133,17 @@ class BackupRestore(Restore):
             for segment in self.manifest.logs[partition]
         )
 
-    def _check_timers(self, *, revive_timers: bool) -> None:
-        """Without `revive_timers`, raises `InvalidRequest` if a cancelled timer may be pending again."""
-        streams = sorted(
-            stream
-            for partition in range(len(self._ends))
-            if not revive_timers and self._is_scavenged(partition)
-            for stream in self._doubtful_timers(partition)
-        )
+    def _find_timers(self, until_us: int, *, revive_timers: bool) -> None:
+        """Work out the timer records that scavenging has removed. Without `revive_timers`, raises
+        `InvalidRequest` if a cancelled timer may be pending again."""
+        streams = []
+        for partition in filter(self._is_scavenged, range(len(self._ends))):
+            timers = self._scavenged_timers(partition, until_us, revive_timers=revive_timers)
+            for stream, append, is_doubtful in timers.streams():
+                self._timers.setdefault(partition, []).append(append)
+                if is_doubtful and not revive_timers:
+                    streams.append(stream)
+        streams.sort()
         if streams:
             named = ", ".join(map(repr, streams[:_STREAMS_NAMED]))
             more = f" and {len(streams) - _STREAMS_NAMED:,} more" if streams[_STREAMS_NAMED:] else ""
@@ -147,12 +153,24 @@ class BackupRestore(Restore):
                 " backup (--backup without --until), or pass --revive-timers to accept that"
             )
 
-    def _doubtful_timers(self, partition: int) -> list[str]:
-        doubtful = DoubtfulTimers(self._ends[partition].index)
-        for entry in (each for segment in self.manifest.logs[partition] for each in self._entries(segment)):
-            if not doubtful.read(entry):
+    def _scavenged_timers(self, partition: int, until_us: int, *, revive_timers: bool) -> ScavengedTimers:
+        end = self._ends[partition]
+        timers, last = ScavengedTimers(end.index, end.timestamp_us, until_us), end.index
+        for segment in self.manifest.logs[partition]:
+            if segment.first > last:
                 break
-        return doubtful.streams
+            last = max(last, segment.rewritten_as_of)
+            try:
+                for entry in self._entries(segment):
+                    timers.find(entry)
+            except (Corrupt, Archived):
+                if segment.first <= end.index or (timers.lacks_records and not revive_timers):
+                    raise
+                break  # the restore does not need this file
+        for segment in self._segments(partition) if timers.gaps else ():
+            for entry in takewhile(lambda entry: entry.index <= end.index, self._entries(segment)):
+                timers.read(entry)
+        return timers
 
     def _later_deletions(self, later_ids: list[str], *, undelete: bool) -> dict[int, LaterDeletions]:
         """By partition, the deletions after the restore point that affect the result. Without `undelete`,
@@ -174,9 +192,9 @@ class BackupRestore(Restore):
         if scavenged:
             self.warnings.append(
                 "that time may lie in scavenged history, which lacks old positions of marks and consumer"
-                " groups. They may return to an earlier state. So may timers whose later changes were"
-                " scavenged before the backup copied them: one may be missing, or with --revive-timers"
-                " pending although it was cancelled"
+                " groups. They may return to an earlier state. A timer may be missing if it was both set"
+                " and ended in scavenged history. With --revive-timers, one may be pending although it was"
+                " cancelled"
             )
         if undelete:
             if deleting:
@@ -254,7 +272,13 @@ class BackupRestore(Restore):
     # -- `Restore`
 
     def _inputs(self) -> list[str]:
-        return [self.manifest.id, *map(repr, self.missing)]
+        timers = [
+            f"{partition}: {len(records)} timer records" for partition, records in self._timers.items()
+        ]
+        return [self.manifest.id, *map(repr, self.missing), *timers]
+
+    def _timer_records(self, partition: int) -> list[NewAppend]:
+        return self._timers.get(partition, [])
 
     def _deletions(self, partition: int, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
         if partition in self._later:

@@ -10,7 +10,7 @@ This relies on timestamps. It cannot remove an effect whose cause is lost.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -189,7 +189,11 @@ class RestoredTimers:
 
     def read(self, entries: Sequence[Entry]) -> None:
         """Take the next entries. Raises `Corrupt`."""
-        for append in (append for entry in entries if entry.needs_deletions for append in entry.appends):
+        self.add(append for entry in entries if entry.needs_deletions for append in entry.appends)
+
+    def add(self, appends: Iterable[Append]) -> None:
+        """Take the next appends. Raises `Corrupt`."""
+        for append in appends:
             for name, content in append.timers:
                 self._pending.pop(name, None)
                 if count := len(timers_in(content).pending):
@@ -200,31 +204,6 @@ class RestoredTimers:
         """The mark to append, if the log has another count."""
         _, count, generation = self._counted
         return () if count == self.pending else (Mark(COUNT_MARK, self.pending, generation + 1),)
-
-
-class DoubtfulTimers:
-    """Reads one partition's whole log, and finds the streams whose pending timers at the index `end` may
-    have been cancelled by then. Scavenging removes a superseded timer record, and leaves only a gap in the
-    revisions, which does not tell whether the record came before `end` or after it."""
-
-    def __init__(self, end: int) -> None:
-        self._end = end
-        self._pending: dict[str, tuple[int, set[bytes]]] = {}
-        """By a stream's mark, its revision and the event ids of its timers, until its next record."""
-        self.streams: list[str] = []
-
-    def read(self, entry: Entry) -> bool:
-        """Take the next entry. Returns whether later ones matter. Raises `Corrupt`."""
-        for append in entry.appends if entry.needs_deletions else ():
-            for name, content in append.timers:
-                timers, before = timers_in(content), self._pending.pop(name, None)
-                ids = {timer.event[0] for timer in timers.pending}
-                if entry.index <= self._end:
-                    if ids:
-                        self._pending[name] = timers.revision, ids
-                elif before is not None and timers.revision > before[0] + 1 and not before[1] <= ids:
-                    self.streams.append(timers.stream)
-        return entry.index < self._end or bool(self._pending)
 
 
 def moving_marks(state: PartitionState, marks: tuple[Mark, ...]) -> PartitionWrite:

@@ -375,11 +375,8 @@ def with_records(new: NewAppend, changes: Iterable[Change], log: TimerLog) -> Ne
     for before, after in changes:
         if after == before:
             continue
-        name, revision = stream_mark(after.stream), before.revision + 1
-        changed.append(replace(after, revision=revision))
-        marks.append(Mark(name, after.queued_us, revision))
-        if after.pending:
-            marks.append(Mark(queue_at(after.queued_us) + name[-_DIGEST_CHARS:], 0, revision))
+        changed.append(replace(after, revision=before.revision + 1))
+        marks += _marks_of(changed[-1])
         added += len(after.pending) - len(before.pending)
     if not changed:
         return new
@@ -388,6 +385,21 @@ def with_records(new: NewAppend, changes: Iterable[Change], log: TimerLog) -> Ne
     count = log.mark(COUNT_MARK) or MarkAt(0, 0, 0, 0)  # a PostgreSQL repository counts its rows instead
     marks.append(Mark(COUNT_MARK, max(0, count.position + added), count.generation + 1))
     return NewAppend(TimedAppend(new.append.parts, tuple(marks), records), new.data)
+
+
+def restoring(timers: StreamTimers, last_us: int) -> NewAppend:
+    """The append with which a restore stores this record, in a log whose last timestamp is `last_us`. It
+    does not move the count."""
+    timers = _with_pending(replace(timers, queued_us=last_us), timers.pending)
+    record = TimerRecord(stream_mark(timers.stream), pack(timers))
+    return NewAppend(TimedAppend((), _marks_of(timers), (record,)), ())
+
+
+def _marks_of(timers: StreamTimers) -> tuple[Mark, ...]:
+    own = Mark(stream_mark(timers.stream), timers.queued_us, timers.revision)
+    if not timers.pending:
+        return (own,)
+    return own, Mark(queue_at(timers.queued_us) + own.name[-_DIGEST_CHARS:], 0, timers.revision)
 
 
 def _records_of(every: Sequence[StreamTimers]) -> tuple[TimerRecord, ...] | TooLarge:

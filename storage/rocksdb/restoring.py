@@ -58,6 +58,7 @@ from allsource.storage.model.restore_point import (
     moving_marks,
 )
 from allsource.storage.model.retention import POLICIES_SET, SUSPENDED, StoredPolicies, policy_chunks
+from allsource.storage.model.timers import TIMER_BYTES_MAX
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.rocksdb.storage import RocksStorage
 
@@ -125,6 +126,10 @@ class Restore(ABC):
     @abstractmethod
     def _committed(self, partition: int, after: Entry | None) -> Iterator[list[Entry]]:
         """The log up to the restore point, verified, in pieces. It begins `after` an entry, if given."""
+
+    def _timer_records(self, partition: int) -> Sequence[NewAppend]:
+        """The appends that replace the timer records which the restored log lacks."""
+        return ()
 
     def _deletions(self, partition: int, event_ids: Iterator[bytes]) -> Iterator[NewAppend]:
         """The deletion records that follow the restored log. `_inputs` must identify them."""
@@ -223,6 +228,9 @@ class Restore(ABC):
         # Each of these steps writes one entry, so the length of a log shows which ones it still needs.
         steps: list[Callable[[PartitionState], PartitionWrite]] = [partial(self._founding, voters, digest)]
         steps += [partial(_appending, some) for some in _in_entries(appends)]
+        records = self._timer_records(partition)
+        timers.add(new.append for new in records)
+        steps += [partial(_appending, some) for some in _by_size(records)]
         if moved := (*marks.values(), *timers.marks()):
             steps.append(partial(moving_marks, marks=moved))
         for target, last in held.items():
@@ -278,6 +286,20 @@ def _in_entries(appends: Sequence[NewAppend]) -> list[list[NewAppend]]:
         batches[-1].append(new)
         size += size_in_record(new)
     return batches
+
+
+def _by_size(records: Sequence[NewAppend]) -> Iterator[list[NewAppend]]:
+    """Appends of timer records, in groups that fit into an entry."""
+    some: list[NewAppend] = []
+    size = 0
+    for new in records:
+        some.append(new)
+        size += sum(len(record.content) for record in new.append.timers)
+        if size >= TIMER_BYTES_MAX or len(some) == _APPENDS_AT_ONCE:
+            yield some
+            some, size = [], 0
+    if some:
+        yield some
 
 
 def _appending(appends: Sequence[NewAppend], state: PartitionState) -> PartitionWrite:

@@ -282,14 +282,64 @@ async def test_a_restore_refuses_to_revive_a_timer_whose_cancellation_was_scaven
         await site.backup()
         await client.append("open{t}", event(), timers=[timer("reminder")])
         paid = await client.append("paid{t}", event("Paid"), cancel_timers=["payment"])
-        for stream in ("paid{t}", "open{t}"):
-            await client.append(stream, event(), timers=[timer("review")])
+        await client.append("paid{t}", event(), timers=[timer("payment")])  # its history has only this one
+        await client.append("open{t}", event(), timers=[timer("review")])
         site.scavenge()
         await site.backup()
     until = "--until", rfc3339(paid.timestamp_us)
     status, said = site.restore(*until)
     assert (status, "timers of 'paid{t}' may" in str(said)) == (2, True), said
     assert not (site.new.parent / "n1").exists()
-    for options, count in (((), 4), ((*until, "--revive-timers"), 2)):
+    for options, count in (((), 4), ((*until, "--revive-timers"), 3)):
         status, said = site.restore(*options)
         assert (status, said["pending_timers"]) == (0, count)
+
+
+async def test_a_restore_works_out_the_timers_whose_records_were_scavenged(tmp_path, capsys):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site, soon = Site(tmp_path, capsys), timedelta(seconds=2)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
+        copied = ["stays", "cancelled", "cancelled later", "replaced", "replaced, cancelled later"]
+        await client.append("a{t}", event(), timers=list(map(timer, copied)))
+        await client.append("b{t}", event(), timers=[timer("fired", soon)])
+        await site.backup()
+        new = [timer(name, data="new") for name in ("replaced", "replaced, cancelled later", "set")]
+        await client.append("a{t}", event(), timers=new, cancel_timers=["cancelled"])
+        await client.append("c{t}", event(), timers=[timer("fired", NOW), timer("set")])
+        await after_firing(client, "b{t}")
+        await after_firing(client, "c{t}", "set")
+        point = await client.append("a{t}", event("Last"))
+        expected = [each async for each in client.scan_timers() if each.name != "replaced, cancelled later"]
+        await client.append("a{t}", event(), cancel_timers=["cancelled later", "replaced, cancelled later"])
+        await client.append("b{t}", event(), timers=[timer("fired")])
+        for stream in ("a{t}", "b{t}", "c{t}"):
+            await client.append(stream, event(), timers=[timer("too late")])
+        site.scavenge()
+        await site.backup()
+    status, said = site.restore("--until", rfc3339(point.timestamp_us))
+    assert status == 0, said
+    assert said["pending_timers"] == len(expected) == 5
+    assert site.command("verify", "--data-dir", site.new.parent / "n1")[0] == 0
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        assert sorted([each async for each in client.scan_timers()]) == sorted(expected)
+        await nodes.shows("n1", lambda view: view["timers"]["pending"] == len(expected))
+        for stream in ("b{t}", "c{t}"):
+            with pytest.raises(TimerFired):
+                await client.append(stream, [], cancel_timers=["fired"])
+        await client.append("c{t}", [], timers=[timer("fired", NOW)])
+        assert [each.type for each in await after_firing(client, "c{t}", "set")].count("Due") == 2
+
+
+async def test_a_timer_fires_after_a_restore_has_worked_it_out(tmp_path, capsys):
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    site = Site(tmp_path, capsys)
+    async with running(load_settings(site.old)) as site.nodes, site.nodes.client() as client:
+        placed = await client.append("a", event(), timers=[timer("payment", timedelta(seconds=5))])
+        await client.append("a", event(), timers=[timer("later")])
+        site.scavenge()
+        await site.backup()
+        is_copied = "payment" in await names(client, "a")
+    assert site.restore("--until", rfc3339(placed.timestamp_us))[0] == 0
+    async with running(load_settings(site.new)) as nodes, nodes.client() as client:
+        types = [each.type for each in await after_firing(client, "a")]
+        assert types == ["Placed", "Due"] or not is_copied

@@ -1,0 +1,130 @@
+"""What a restore to an earlier point does about timer records that scavenging has removed.
+
+The last record of a stream before the point may be missing from a backup, because a later one superseded
+it. That leaves a gap in the stream's revisions. The history in the first record after the point then tells
+which timers had been set, had fired and were cancelled at the point, and the restore appends a record with
+that state. A history has only the newest timer of each name, so some timers remain *doubtful*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import filterfalse
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from allsource.storage.model import timer_records
+from allsource.storage.model.entry import Entry, NewAppend, Place
+from allsource.storage.model.timer_records import (
+    NOWHERE,
+    Life,
+    StreamTimers,
+    key_of,
+    timers_in,
+)
+from allsource.storage.model.timers import FIRED_MAX
+
+
+class ScavengedTimers:
+    """The timers of one partition at the log index `end`. Call `find` with the whole log, and then, if
+    there are `gaps`, `read` with the entries up to `end`. Both raise `Corrupt`."""
+
+    def __init__(self, end: int, end_us: int, until_us: int) -> None:
+        """`end_us` is the timestamp at `end`. If that is after `until_us`, the entry is a gap that began
+        before it."""
+        self._end, self._end_us = end, end_us
+        self._is_inside_gap = end_us > until_us
+        self._certain = end
+        """The last index that is known not to be after the restore point."""
+        self._revisions: dict[str, tuple[int, bool]] = {}
+        """By a stream's mark, its last revision up to `end`, and whether timers were pending."""
+        self._followed: set[str] = set()
+        """The marks that have a record after `end`."""
+        self.gaps: dict[str, StreamTimers] = {}
+        """By mark, the first record after `end`, if the one before it is missing."""
+        self._before: dict[str, StreamTimers] = {}
+        """For the same marks, the last record up to `end`."""
+        self._is_stored: dict[bytes, bool] = {}
+        """By the id of each of their timers' events, whether the log has that event."""
+
+    @property
+    def lacks_records(self) -> bool:
+        """Whether a stream has pending timers at `end`, and `find` has not seen a later record of it."""
+        return any(
+            has_pending and name not in self._followed for name, (_, has_pending) in self._revisions.items()
+        )
+
+    def find(self, entry: Entry) -> None:
+        """Take the next entry of the log."""
+        if entry.index == self._end and self._is_inside_gap:
+            self._certain = entry.first_index - 1
+        for name, timers, place in _records_in(entry):
+            if entry.index <= self._end:
+                self._revisions[name] = timers.revision, bool(timers.pending)
+            elif name not in self._followed:
+                self._followed.add(name)
+                if timers.revision > self._revisions.get(name, (0, False))[0] + 1:
+                    self.gaps[name] = timer_records.placed(timers, place)
+
+    def read(self, entry: Entry) -> None:
+        """Take the next entry of the restored log."""
+        for name, timers, place in _records_in(entry):
+            if name in self.gaps:
+                self._before[name] = timer_records.placed(timers, place)
+                self._is_stored.update({timer.event[0]: False for timer in timers.pending})
+        for append in entry.appends if self._is_stored and entry.needs_deletions else ():
+            for part in append.parts:
+                if part.first_id in self._is_stored:
+                    self._is_stored[part.first_id] = True
+
+    def streams(self) -> Iterator[tuple[str, NewAppend, bool]]:
+        """Each stream with a gap, the append of its state at `end`, and whether a timer is doubtful."""
+        for name, later in sorted(self.gaps.items()):
+            before = self._before.get(name, StreamTimers(later.stream))
+            timers, is_doubtful = self._at_end(before, later)
+            yield later.stream, timer_records.restoring(timers, self._end_us), is_doubtful
+
+    def _at_end(self, before: StreamTimers, later: StreamTimers) -> tuple[StreamTimers, bool]:
+        lives, earlier = timer_records.lives_of(later), timer_records.lives_of(before)
+
+        def is_settled(key: bytes) -> bool:
+            """Whether the name has not changed between the restore point and the later record."""
+            last = max(lives[key].set_at, lives[key].ended_at) if key in lives else later.history_after
+            return last.index <= self._certain
+
+        def set_at(key: bytes, history: dict[bytes, Life]) -> Place:
+            return history[key].set_at if key in history else NOWHERE
+
+        def is_outdated(key: bytes) -> bool:
+            """Whether `later` has a newer state of the name than `before`, up to the restore point."""
+            was_set_again = set_at(key, earlier) < set_at(key, lives) < Place(self._certain + 1, 0)
+            return was_set_again or is_settled(key)
+
+        pending = [timer for timer in later.pending if is_settled(key_of(timer.name))]
+        fired = [*filterfalse(is_outdated, before.fired), *filter(is_settled, later.fired)]
+        is_doubtful, later_ids = False, {timer.event[0] for timer in later.pending}
+        for timer in before.pending:
+            if is_outdated(key := key_of(timer.name)):
+                continue
+            if self._is_stored[timer.event[0]]:
+                fired.append(key)
+                continue
+            pending.append(timer)
+            is_same = NOWHERE != set_at(key, lives) == set_at(key, earlier)
+            has_ended_later = is_same and lives[key].ended_at.index > self._end
+            is_doubtful |= not (has_ended_later or timer.event[0] in later_ids)
+        timers = replace(
+            timer_records.without_history(before),
+            revision=later.revision,
+            pending=tuple(sorted(pending, key=attrgetter("due_us"))),
+            fired=tuple(fired[-FIRED_MAX:]),
+            history=tuple(life for life in later.history if is_settled(life.name_key)),
+        )
+        return timers, is_doubtful
+
+
+def _records_in(entry: Entry) -> Iterator[tuple[str, StreamTimers, Place]]:
+    for ordinal, append in enumerate(entry.appends if entry.needs_deletions else ()):
+        for name, content in append.timers:
+            yield name, timers_in(content), Place(entry.index, ordinal)
