@@ -15,6 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from allsource.cli.control.cluster import ClusterProcess
@@ -35,10 +36,12 @@ from integration.harness import (
     PATIENCE_S,
     Clusters,
     enable_tls,
+    end,
     faults,
     wait_for,
     written_to,
 )
+from tests.releases.builds import FORMAT_4, build_of, upgrade
 from tests.support.command_line import ALLSOURCE, allsource, exists, launched
 
 STREAMS = [f"s-{number}" for number in range(20)]
@@ -260,6 +263,46 @@ async def test_events_and_timers_arrive_once_when_a_machine_is_killed_while_proc
             assert stored == dict.fromkeys(handled, 1)
         assert await faults(cluster, writers.history) == []
     assert_no_machine_ever_had_two_votes(everyone)
+
+
+@pytest.mark.tooling
+async def test_processes_rise_only_when_no_member_runs_0_4(clusters: Clusters) -> None:
+    """A leader of that release ignores machines in the steps of a move."""
+    config = clusters.config(3, processes={"n3": 2}, partitions=2)
+    wider = config.with_name("wider.yaml")
+    wider.write_text(config.read_text())
+    set_processes(config, None)
+    cluster = await clusters.adopt(config)
+    build_of(FORMAT_4).put_into(cluster, "n1")
+    await cluster.start_all()
+    refused = await asyncio.to_thread(allsource, "cluster", "apply", wider, "--yes", "--no-wait")
+    assert refused.returncode == 1
+    assert "upgrade_required" in refused.stderr
+
+    assert await end(cluster, "n1") == 0
+    upgrade(cluster, "n1")
+    cluster.start("n1")
+    await cluster.settled()
+    await command("cluster", "apply", wider, "--yes", "--no-wait")
+
+
+async def test_the_status_says_why_timers_wait_for_an_awaited_machine(clusters: Clusters) -> None:
+    config = clusters.config(2, partitions=2, replication_factor=1)
+    wider, document = config.with_name("wider.yaml"), yaml.safe_load(config.read_text())
+    wider.write_text(config.read_text())
+    config.write_text(yaml.safe_dump({**document, "nodes": document["nodes"][:1]}))
+    cluster = await clusters.adopt(config)
+    await cluster.start_all()
+    await command("cluster", "apply", wider, "--yes", "--no-wait")
+    async with connect(cluster.settings) as client:
+        await client.append("order", [], timers=[Timer("payment", timedelta(0), NewEvent.json("TimedOut"))])
+
+    async def says_why() -> bool:
+        timers = (await status_of(cluster)).timers
+        return timers is not None and "clock" in timers.waiting
+
+    await wait_for(cluster, says_why, "the status to say why the timer waits")
+    assert "TIMERS cannot fire" in await command("status", "--config", config)
 
 
 async def test_auto_follows_the_cores_and_drops_no_node(clusters: Clusters) -> None:

@@ -291,7 +291,7 @@ class Parts:
                 format_4_refusal=self._formats.format_4_refusal,
                 archive_refusal=self._formats.archive_refusal,
                 ordering_refusal=self._formats.ordering_refusal,
-                growth_refusal=self._formats.growth_refusal,
+                resize_refusal=self._formats.resize_refusal,
             )
         )
 

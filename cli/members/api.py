@@ -51,6 +51,8 @@ class ClusterApi:
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
         self._failures: dict[str, str] = {}
         """By address, why the latest query got no valid response."""
+        self._formats: dict[str, int] = {}
+        """By node, the newest log format that it reads, which tells its release."""
         self._is_silent = False
         """Whether no node responded to the latest query, not even with an error."""
 
@@ -96,7 +98,19 @@ class ClusterApi:
             (status.founding_id for status in statuses if status.founding_id),
             self.founding_id,
         )
+        self._formats = {
+            node.id: node.log_format or 0
+            for status in statuses
+            for node in status.nodes
+            if node.id == status.node
+        }
         return statuses
+
+    def _best_first(self) -> list[str]:
+        """The addresses to ask for a change: those that responded first, and of these the newest release,
+        which knows the most about what is unsafe."""
+        ranked = sorted(self._addresses, key=lambda node: -self._formats.get(node, 0))
+        return sorted((self._addresses[node] for node in ranked), key=self._failures.__contains__)
 
     async def change(self, name: str, request: Mapping[str, Any]) -> ClusterMap:
         """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected,
@@ -104,7 +118,7 @@ class ClusterApi:
         self._admin.founding_id = self.founding_id
         timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S + CHANGE_TIMEOUT_S, connect=FIRST_RESPONSE_S)
         rejection = None
-        for address in sorted(self._addresses.values(), key=self._failures.__contains__):
+        for address in self._best_first():
             try:
                 body = await self._admin.request("POST", address, f"/v1/cluster/{name}", request, timeout)
                 return ClusterMap.decode(body)

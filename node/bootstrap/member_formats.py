@@ -80,9 +80,29 @@ class MemberFormats:
         the timestamp that an append carries, and can lead a partition between two reads."""
         return self._refusal(FORMAT_WITH_LABELS, "an ordered read", "read")
 
-    def growth_refusal(self, members: Sequence[Member]) -> UpgradeRequired | None:
-        """Why the cluster must not grow to these members now, or None if it may. An earlier release would
-        drop `Member.machine` from the map, and then place two replicas on one machine."""
+    def resize_refusal(self, members: Sequence[Member]) -> UpgradeRequired | None:
+        """Why the cluster must not grow or drain to these members now, or None if it may."""
+        return self._growth_refusal(members) or self._move_refusal(members)
+
+    def _move_refusal(self, members: Sequence[Member]) -> UpgradeRequired | None:
+        """A leader of release 0.4 can give a machine a second vote while replicas move (rule 47). A member
+        of an unknown release blocks nothing, because it may be a new node that is down."""
+        if not any(member.machine for member in members):
+            return None
+        known = [member.id for member in self._bootstrap.map.members if not is_awaited(member)]
+        outdated = [node for node in known if self.format_of(node) == FORMAT_WITH_LABELS]
+        if not outdated or self._stored_format() > FORMAT_WITH_LABELS:
+            return None
+        return UpgradeRequired(
+            "these members were last seen running 0.4, which can put a quorum on one machine while the "
+            f"replicas of machines with several `processes` move: {', '.join(outdated)}. Upgrade and start "
+            "them, or remove lost ones with `allsource cluster remove --dead`. Nothing was changed",
+            nodes=outdated,
+        )
+
+    def _growth_refusal(self, members: Sequence[Member]) -> UpgradeRequired | None:
+        """A release before 0.4 allows few members. It would also drop `Member.machine` from the map, and
+        then place two replicas on one machine."""
         if any(member.machine for member in self._bootstrap.map.members):
             return None  # earlier releases are excluded already, even a member that nobody has seen yet
         if any(member.machine for member in members):

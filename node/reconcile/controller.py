@@ -94,14 +94,14 @@ class Controller:
         *,
         read_bytes_per_s: int,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
-        growth_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None,
+        resize_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None,
     ) -> None:
         """`living` returns the members that are up. `highest_generation` is the highest replica number in
         this node's data partitions at startup. `read_bytes_per_s` limits the reads of the `Eraser`.
-        `locate` returns where a member listens. `growth_refusal` returns why the cluster may not grow to
-        those members."""
+        `locate` returns where a member listens. `resize_refusal` returns why the cluster may not grow or
+        drain to those members."""
         self._locate = locate
-        self._growth_refusal = growth_refusal
+        self._resize_refusal = resize_refusal
         self._highest_generation = highest_generation
         self._submit = submit
         self._reconciler = reconciler
@@ -147,7 +147,7 @@ class Controller:
             if changed == base:
                 return newest
             self._check_addresses(base, changed)
-            if _grows(base, changed) and (refusal := self._growth_refusal(changed.members)) is not None:
+            if _resizes(base, changed) and (refusal := self._resize_refusal(changed.members)) is not None:
                 raise refusal
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
@@ -383,9 +383,13 @@ class Eraser:
             await asyncio.sleep(sum(len(piece.chunk.data) for piece in page.slices) / self._bytes_per_s)
 
 
-def _grows(before: ClusterMap, after: ClusterMap) -> bool:
-    """Whether a change adds members, or lets more of them share a machine."""
+def _resizes(before: ClusterMap, after: ClusterMap) -> bool:
+    """Whether a change adds or drains members, or lets more of them share a machine."""
+    leaving, now_leaving = (
+        {member.id for member in each.members if member.state is MemberState.LEAVING}
+        for each in (before, after)
+    )
     shared, now_shared = (
         {member.id for member in each.members if member.machine} for each in (before, after)
     )
-    return len(after.members) > len(before.members) or not now_shared <= shared
+    return len(after.members) > len(before.members) or not (now_shared <= shared and now_leaving <= leaving)

@@ -126,8 +126,8 @@ class ReplicaContext(NamedTuple):
     """The same for log format 5."""
     ordering_refusal: Callable[[], AllsourceError | None] = lambda: None
     """Why no ordered read may be served now (`MemberFormats.ordering_refusal`)."""
-    growth_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None
-    """Why the cluster may not grow to these members now (`MemberFormats.growth_refusal`)."""
+    resize_refusal: Callable[[Sequence[Member]], AllsourceError | None] = lambda members: None
+    """Why the cluster may not grow or drain to these members now (`MemberFormats.resize_refusal`)."""
 
     def time_slices(self, budget_us: int) -> TimeSlices:
         """A new time budget for each loop iteration."""
@@ -198,7 +198,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
         highest_generation(state for partition, state in states.items() if partition != present.control),
         read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
         locate=map_store.locate,
-        growth_refusal=context.growth_refusal,
+        resize_refusal=context.resize_refusal,
     )
     retention = Retention(
         storage,

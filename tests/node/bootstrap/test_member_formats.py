@@ -138,21 +138,24 @@ def test_growth_beyond_15_nodes_waits_for_every_member() -> None:
     node = Node()
     node.meet(2, 1, r2=FormatReport(1, 3))
     node.meet(3, 1)
-    assert node.formats.growth_refusal(MEMBERS[:1] * 15) is None
-    assert node.formats.growth_refusal(MEMBERS[:1] * 16).details["nodes"] == ["n2", "n3"]
+    assert node.formats.resize_refusal(MEMBERS[:1] * 15) is None
+    assert node.formats.resize_refusal(MEMBERS[:1] * 16).details["nodes"] == ["n2", "n3"]
     node.meet(2, 2, r2=FormatReport(2, 4), r3=FormatReport(2, 4))
-    assert node.formats.growth_refusal(MEMBERS[:1] * 64) is None
+    assert node.formats.resize_refusal(MEMBERS[:1] * 64) is None
 
 
 def test_processes_wait_for_every_member_and_then_exclude_old_nodes() -> None:
     node, members = Node(), (*MEMBERS, Member("n1-2", "127.0.0.1", 5, 5, machine="n1"))
     node.meet(2, 1, r2=FormatReport(1, 3), r3=FormatReport(1, 4))
-    assert node.formats.growth_refusal(members).details["nodes"] == ["n2"]
-    node.meet(2, 2, r2=FormatReport(2, 4))
-    assert node.formats.growth_refusal(members) is None
+    assert node.formats.resize_refusal(members).details["nodes"] == ["n2"]
+    node.meet(2, 2, r2=FormatReport(2, 5))
+    assert node.formats.resize_refusal(members).details["nodes"] == ["n3"], "0.4 ignores machines in a move"
+    assert node.formats.resize_refusal(MEMBERS) is None
+    node.meet(3, 2, r3=FormatReport(2, 5))
+    assert node.formats.resize_refusal(members) is None
     node.members = members
     node.restart()
-    assert node.formats.growth_refusal(members) is None, "although n1-2 has not been seen"
+    assert node.formats.resize_refusal(members) is None, "although n1-2 has not been seen"
     with pytest.raises(ProtocolError):
         node.meet(2, 3, r2=FormatReport(3, 3))
 

@@ -69,7 +69,7 @@ class Case:
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_generation,
             read_bytes_per_s=1 << 30,
-            growth_refusal=lambda members: (
+            resize_refusal=lambda members: (
                 UpgradeRequired("old") if len(members) > self.members_max else None
             ),
         )
@@ -318,13 +318,15 @@ async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None
     assert min(filter(None, (changed.generation_at(p, "n4") for p in range(8)))) > 9
 
 
-async def test_growth_that_a_member_does_not_allow_changes_nothing_and_other_changes_go_on() -> None:
+async def test_a_resize_that_a_member_does_not_allow_changes_nothing_and_other_changes_go_on() -> None:
     case = Case()
     case.members_max = 2
     with pytest.raises(UpgradeRequired):
         await case.controller.change(lambda now: changes.join(now, NEWCOMER))
+    with pytest.raises(UpgradeRequired):
+        await case.controller.change(lambda now: changes.leave(now, "n3"))
     assert case.versions == []
-    await case.controller.change(lambda now: changes.leave(now, "n3"))
+    await case.controller.change(lambda now: changes.replace(now, "n3", {"n1", "n2"}))
     case.members_max = 4
     assert len((await case.controller.change(lambda now: changes.join(now, NEWCOMER))).members) == 4
 
