@@ -5,6 +5,7 @@ set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 VENV=$ROOT/.venv
+NEWEST_VERSION=3.14 # of Python, for nodes: RocksDB has no wheel for a later one
 BUILD_DIR=$ROOT/build/compile # the tools, temporary files and log of the compiled build
 
 # Most container images disable the bytecode cache. Each node would then compile all its imports at every
@@ -18,20 +19,23 @@ fail() {
     exit 1
 }
 
-is_new_enough() {
-    "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+# Whether this Python can run a node. A later one counts only if $PYTHON is set.
+is_supported() {
+    local newest=$NEWEST_VERSION
+    [[ -z "${PYTHON-}" ]] || newest=3.99
+    "$1" -c "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (${newest/./, }))" 2>/dev/null
 }
 
 # Whether .venv can be updated instead of recreated. One that was moved cannot: its
 # scripts refer to the interpreter by its old path.
 usable() {
-    is_new_enough "$1" && "$1" -m pip --version >/dev/null 2>&1 &&
+    is_supported "$1" && "$1" -m pip --version >/dev/null 2>&1 &&
         [[ "$(tail -n 1 "$VENV/stamp" 2>/dev/null || printf '%s' "$ROOT")" == "$ROOT" ]]
 }
 
 # Whether .venv has a different Python version than $PYTHON.
 is_other_python() {
-    [[ -n "${PYTHON-}" ]] && is_new_enough "$PYTHON" &&
+    [[ -n "${PYTHON-}" ]] && is_supported "$PYTHON" &&
         [[ "$(version_of "$PYTHON")" != "$(version_of "$VENV/bin/python")" ]]
 }
 
@@ -39,17 +43,22 @@ version_of() {
     "$1" -c 'import sys; print(sys.version)' 2>/dev/null || true
 }
 
-# The Python to make .venv with: $PYTHON if it is set, else the first that is new enough.
+# The Python to make .venv with: $PYTHON if it is set, else the first on the PATH that can run a node.
 find_python() {
     local candidate candidates=(python3 python3.14 python3.13 python3.12 python3.11)
     [[ -z "${PYTHON-}" ]] || candidates=("$PYTHON")
     for candidate in "${candidates[@]}"; do
-        if is_new_enough "$candidate"; then
+        if is_supported "$candidate"; then
             printf '%s' "$candidate"
             return
         fi
     done
-    fail "needs Python 3.11 or newer; ${PYTHON:-python3} is $("${PYTHON:-python3}" -V 2>&1 || true)" \
+    # Without RocksDB, the other backends still work, and a node names the missing package.
+    if [[ -z "${PYTHON-}" ]] && PYTHON=python3 is_supported python3; then
+        printf python3
+        return
+    fi
+    fail "needs Python 3.11 to $NEWEST_VERSION; ${PYTHON:-python3} is $("${PYTHON:-python3}" -V 2>&1 || true)" \
         "(PYTHON=/path/to/python names another)"
 }
 
@@ -81,7 +90,7 @@ create_environment() {
 
 make_venv() {
     local python
-    python=$(find_python)
+    python=$(find_python) || exit
     if is_other_python || ! usable "$VENV/bin/python"; then
         create_environment "$python" "$VENV"
     fi
@@ -99,7 +108,7 @@ lock_descriptor_8() {
 ensure_venv() {
     local lock=${1:-requirements}
     if venv_has requirements || venv_has "$lock"; then
-        return
+        return 0
     fi
     {
         lock_descriptor_8 # another script may be setting up the same .venv

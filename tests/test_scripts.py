@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import signal
 import stat
 import subprocess
+import sys
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -116,11 +119,23 @@ def test_requesting_another_python_recreates_the_venv(checkout: Checkout) -> Non
     assert checkout.calls() == []
 
 
+def test_a_python_without_rocksdb_is_passed_over(
+    checkout: Checkout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    too_new = f'exec {sys.executable} -c "import sys; sys.version_info = (3, 15, 0); $2"'
+    (tmp_path / "python3").write_text(f"#!/bin/sh\n{too_new}\n")
+    (tmp_path / "python3").chmod(0o755)
+    checkout.python().rename(tmp_path / "python3.14")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    assert checkout.run("launch", "").returncode == 0
+    assert checkout.calls() == MAKE
+
+
 def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
     refused = checkout.launch(checkout.python(new_enough=False))
     assert refused.returncode == 1
     (line,) = refused.stderr.splitlines()[1:]
-    assert line.startswith("launch: needs Python 3.11 or newer; ")
+    assert line.startswith("launch: needs Python 3.11 to 3.14; ")
     assert not (checkout.root / ".venv").exists()
 
 
@@ -132,23 +147,36 @@ ANY = "slow or not slow"
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 
 
-def full_run(markers: str) -> list[str]:
-    return [
-        f"pytest -m {markers} {WORKERS} tests --ignore tests/simulation",
-        f"pytest -m {markers} {WORKERS} {COMPILED} tests/cluster tests/node tests/storage/model",
-        f"pytest -m ({markers}) and not alone -n 3 --maxschedchunk 1 integration",
-        f"pytest -m ({markers}) and alone integration",
-        f"pytest -m {markers} {COMPILED} tests/simulation/test_simulation.py {PATIENT}",
-        f"pytest -m {markers} tests/simulation {PATIENT}",
-    ]
+def stages(markers: str = "not slow") -> dict[str, str]:
+    """The command of each stage, except for the build, in the order of their output."""
+    workers, patient = f"pytest -m {markers} {WORKERS}", f"pytest -m {markers} {PATIENT}"
+    return {
+        "lint/format": CHECKS[0],
+        "lint/rules": CHECKS[1],
+        "types": "mypy ",
+        "unit": f"{workers} tests --ignore tests/simulation",
+        "newest": f"pytest -m {markers} --quick -n 3",
+        "compiled": f"{workers} {COMPILED} tests/cluster tests/node tests/storage/model",
+        "integration/shared": f"pytest -m ({markers}) and not alone -n 3 --maxschedchunk 1 integration",
+        "integration/alone": f"pytest -m ({markers}) and alone integration",
+        "simulation/compiled": f"{patient} {COMPILED} tests/simulation/test_simulation.py",
+        "simulation/pure": f"{patient} tests/simulation",
+    }
+
+
+def commands(done: subprocess.CompletedProcess[str]) -> list[str]:
+    return [line for line in done.stdout.splitlines() if not line.startswith(("Setting up ", "FAILED "))]
+
+
+def results(done: subprocess.CompletedProcess[str]) -> dict[str, str]:
+    """The result of each stage in the summary."""
+    return dict(re.findall(r"^(\S+) +\d+:\d\d  (.+)$", done.stderr, re.MULTILINE))
 
 
 @pytest.mark.parametrize(
     ("arguments", "calls"),
     [
         ([], ["pytest -m not slow --quick -n 3"]),
-        (["--full"], full_run("not slow")),
-        (["--all"], full_run(ANY)),
         (["tests/config", "-x"], ["pytest -m not slow tests/config -x"]),
         (["--coverage", "a"], [f"{MEASURED} -m not slow a", "coverage combine --quiet", "coverage report"]),
         (
@@ -182,30 +210,63 @@ def test_a_test_that_fails_fails_the_command(
     assert done.returncode == 1
 
 
+@pytest.mark.parametrize(("option", "markers"), [("--full", "not slow"), ("--all", ANY)])
+def test_a_full_run_ends_with_a_summary(checkout: Checkout, option: str, markers: str) -> None:
+    done = checkout.run("test", checkout.python(), option)
+    assert (done.returncode, commands(done)) == (0, list(stages(markers).values())), done.stderr
+    assert results(done) == dict.fromkeys([*stages(), "build"], "passed")
+    assert list((checkout.root.parent / "temporary").iterdir()) == []
+
+
 @pytest.mark.parametrize(
-    ("built", "status", "calls"),
-    [(3, 0, [call for call in full_run(ANY) if COMPILED not in call]), (1, 1, [])],
+    ("built", "status", "result"), [(3, 0, "skipped: a tool for the build is missing"), (1, 1, "FAILED")]
 )
 def test_a_missing_compiler_is_not_an_error_but_a_failed_build_is(
-    checkout: Checkout, built: int, status: int, calls: list[str]
+    checkout: Checkout, built: int, status: int, result: str
 ) -> None:
     (checkout.root / "scripts/compile").write_text(f"#!/bin/sh\nexit {built}\n")
-    done = checkout.run("test", checkout.python(), "--all")
-    assert (done.returncode, done.stdout.splitlines()) == (status, [*CHECKS, *calls])
+    done = checkout.run("test", checkout.python(), "--full")
+    assert commands(done) == [call for call in stages().values() if COMPILED not in call]
+    assert (done.returncode, results(done)["build"]) == (status, result)
+    assert results(done)["compiled"] == "skipped: there is no build"
 
 
-@pytest.mark.parametrize("failing", [*CHECKS, *full_run("not slow")])
-def test_each_stage_of_a_full_run_can_fail_it(checkout: Checkout, failing: str) -> None:
+@pytest.mark.parametrize("failing", stages())
+def test_each_stage_can_fail_a_full_run_and_the_others_still_run(checkout: Checkout, failing: str) -> None:
     python = checkout.python()
-    stages = checkout.run("test", python, "--full").stdout.splitlines()
-    tool, _, arguments = failing.partition(" ")
-    with (checkout.root / ".venv/bin" / tool).open("a") as script:
-        script.write(f'[ "$*" != "{arguments}" ]\n')
+    checkout.run("test", python, "--stage", "newest")
+    tool, _, arguments = stages()[failing].partition(" ")
+    environment = ".venv-newest" if failing == "newest" else ".venv"
+    with (checkout.root / environment / "bin" / tool).open("a") as script:
+        script.write(f'[ "$*" != "{arguments}" ] || {{ echo "FAILED a.py::test_b - why"; exit 1; }}\n')
     done = checkout.run("test", python, "--full")
-    assert (done.returncode, done.stdout.splitlines()) == (1, stages[: stages.index(failing) + 1])
+    assert (done.returncode, commands(done)) == (1, list(stages().values()))
+    assert [stage for stage, result in results(done).items() if result != "passed"] == [failing]
+    assert "FAILED\n    a.py::test_b\n" in done.stderr
 
 
-def test_a_failed_stage_ends_the_tests_in_the_background(checkout: Checkout) -> None:
+@pytest.mark.parametrize(
+    ("names", "parts"),
+    [
+        (["unit"], ["unit"]),
+        (["types", "lint"], ["lint/format", "lint/rules", "types"]),
+        (["integration"], ["build", "integration/shared", "integration/alone"]),
+    ],
+)
+def test_a_stage_runs_alone_by_name(checkout: Checkout, names: list[str], parts: list[str]) -> None:
+    done = checkout.run("test", checkout.python(), *(word for name in names for word in ("--stage", name)))
+    assert (done.returncode, list(results(done))) == (0, parts)
+    assert commands(done) == [stages()[part] for part in parts if part != "build"]
+
+
+@pytest.mark.parametrize("arguments", [["--stage"], ["--stage", "units"], ["--stage", "unit", "-x"]])
+def test_a_wrong_stage_is_refused(checkout: Checkout, arguments: list[str]) -> None:
+    done = checkout.run("test", checkout.python(), *arguments)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.startswith("test: --stage ")
+
+
+def test_an_interrupted_run_ends_the_tests_in_the_background(checkout: Checkout) -> None:
     """Those would run for ten minutes, and the check for leaked processes would find them."""
     python = checkout.python()
     checkout.run("tool", python, "ruff")
@@ -213,15 +274,15 @@ def test_a_failed_stage_ends_the_tests_in_the_background(checkout: Checkout) -> 
         script.write("""
             case "$*" in
             *--timeout*) touch "started.$$"; exec sleep 600 ;;
-            *integration) until [ "$(ls | grep -c ^started)" = 2 ]; do sleep 0.01; done; exit 1 ;;
+            *integration) until [ "$(ls | grep -c ^started)" = 2 ]; do sleep 0.01; done; kill $PPID ;;
             esac
         """)
-    assert checkout.run("test", python, "--full").returncode == 1
+    assert checkout.run("test", python, "--full").returncode == -signal.SIGTERM
     assert list((checkout.root.parent / "temporary").iterdir()) == []
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root installs the programs")
-@pytest.mark.parametrize(("tools", "calls"), [(0, [*CHECKS, *full_run("not slow")]), (1, [])])
+@pytest.mark.parametrize(("tools", "calls"), [(0, list(stages().values())), (1, [])])
 def test_ci_installs_its_python_and_tests_only_if_it_has_its_tools(
     checkout: Checkout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tools: int, calls: list[str]
 ) -> None:
@@ -232,7 +293,7 @@ def test_ci_installs_its_python_and_tests_only_if_it_has_its_tools(
     micromamba.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     done = checkout.run("../.ci/run", "")
-    assert (done.returncode, done.stdout.splitlines()) == (tools, calls), done.stderr
+    assert (done.returncode, commands(done)) == (tools, calls), done.stderr
 
 
 def test_only_ci_fails_without_node_and_go(checkout: Checkout) -> None:

@@ -57,6 +57,7 @@ class Checkout:
         temporary = self.root.parent / "temporary"
         temporary.mkdir(exist_ok=True)
         environment = {"PATH": os.environ["PATH"], "PYTHON": str(python), "TMPDIR": str(temporary)}
+        environment["NEWEST_PYTHON"] = str(python)
         return subprocess.run(
             [self.root / "scripts" / script, *arguments],
             cwd=self.root.parent,
