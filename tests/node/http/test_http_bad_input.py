@@ -105,7 +105,7 @@ def nested(levels: int) -> bytes:
 
 
 def first_refused() -> int:
-    """The depth limit depends on the Python version: about 700 levels in 3.11, 10,000 in 3.13."""
+    """The depth limit depends on the Python version: about 700 levels in 3.11, 10,000 from 3.13 on."""
 
     def is_refused(levels: int) -> bool:
         try:
@@ -117,10 +117,26 @@ def first_refused() -> int:
     return bisect_left(range(100_000), True, key=is_refused)
 
 
+@pytest.mark.parametrize(
+    ("value", "is_too_deep"),
+    [
+        (b"[" * 10_000 + b"]" * 10_000, False),
+        (b'{"]\\"]":[' * 5_500 + b"]}" * 5_500, True),
+        (b'["\\\\",' * 11_000 + b"0" + b"]" * 11_000, True),
+        (b'["\\"' + b"[{" * 20_000 + b'","","["]', False),
+        (b"[" + b"[[]]," * 20_000 + b"0]", False),
+    ],
+    ids=["at the limit", "brackets in keys", "escaped backslashes", "brackets in strings", "wide"],
+)
+def test_depth_is_counted_outside_strings(value: bytes, is_too_deep: bool) -> None:
+    assert rawjson.is_too_deep(value) == is_too_deep
+
+
 async def test_json_nested_too_deeply(service: ToyService) -> None:
     limits = Limits(event_bytes_max=2 << 20, append_bytes_max=4 << 20)
     app = make_app(service, limits=limits, metrics_render=lambda: (b"", "text/plain"), readiness=list)
     first = first_refused()
+    assert 500 < first <= rawjson.DEPTH_MAX + 1000
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as http:
         for levels in (first + rawjson.DEPTH_HEADROOM // 2, 2 * first, 1_000_000):
             answer = await http.post("/v1/streams/s/events", data=BytesIO(nested(levels)))
