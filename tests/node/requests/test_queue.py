@@ -12,6 +12,9 @@ import pytest
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.storage.model.errors import QueueFull, Unavailable
 
+PAUSE_S = 0.0001
+"""Threads that wait must sleep: spinning ones would take the GIL from those that have work."""
+
 
 def run_together(*jobs: Callable[[], None]) -> None:
     """Run each job in its own thread, and raise the first exception from any of them."""
@@ -159,7 +162,7 @@ def test_many_producers_and_consumers_lose_and_duplicate_nothing(batch: int | No
                 except QueueFull:
                     refused[me] += 1
                     filled.set()
-                    time.sleep(0)  # a thread that spins would keep the consumers from the GIL
+                    time.sleep(PAUSE_S)
 
     filled = threading.Event()
 
@@ -172,14 +175,14 @@ def test_many_producers_and_consumers_lose_and_duplicate_nothing(batch: int | No
             else:
                 mine += queue.drain(batch)
             if queue.is_empty:
-                time.sleep(0)
+                time.sleep(PAUSE_S)
 
     def supervise() -> None:
         run_together(*[lambda me=me: produce(me) for me in range(producers)])  # type: ignore[misc]
         done.set()
 
     def watch() -> None:
-        while not done.is_set():
+        while not done.wait(PAUSE_S):
             assert len(queue) <= capacity, "over capacity"
             assert 0.0 <= queue.fill_ratio <= 1.0
 
