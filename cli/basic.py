@@ -122,21 +122,15 @@ _USE_IMPORT = "use `allsource import` for many events"
 def append(
     target: Target,
     stream: str,
-    data: str | None,
-    type_: str,
-    metadata: str | None,
-    id_: UUID | None,
+    *,
     expected_version: str,
     expected: str | None,
-    binary: bool,
-    lines: bool,
-    labels: tuple[str, ...],
     fail_if: str | None,
     checks: tuple[tuple[str, str], ...],
     timers: tuple[str, ...],
     cancel_timers: tuple[str, ...],
-    no_event: bool,
     as_json: bool,
+    **event_options: Any,
 ) -> int:
     """Append an event to STREAM.
 
@@ -145,40 +139,14 @@ def append(
 
     The append is atomic with its checks and timers. --fail-if and --timer take the JSON of the HTTP API.
     """
-    describes_event = binary or metadata is not None or id_ is not None or type_ != _TYPE
-    if no_event and (describes_event or lines or labels or data is not None):
-        raise click.UsageError("--no-event cannot be combined with DATA or with the options of an event")
-    if no_event and not (timers or cancel_timers):
-        raise click.UsageError("--no-event needs --timer or --cancel-timer")
-    if lines and describes_event:
-        raise click.UsageError("--lines cannot be combined with --type, --metadata, --id or --binary")
-    if expected is not None:
-        if expected_version != "any":
-            raise click.UsageError("give --expected-version or its deprecated name --expected, not both")
-        deprecated("expected_flag")
-        expected_version = expected
-    if data is None and type_ != _TYPE and not binary and nothing_is_piped_in():
-        deprecated("append_without_data")
-        data = "null"
+    given = _EventOptions(**event_options)
+    given.check(changes_timers=bool(timers or cancel_timers))
+    version = _expected(_either_flag(expected_version, expected))
     condition = None if fail_if is None else _condition(fail_if)
     new_timers = [_timer(text) for text in timers]
-    if no_event:
-        events = []
-    elif lines:
-        events = events_of_lines(given_data(data, target))
-    else:
-        raw = given_data(data, target)
-        extra = metadata_of(metadata)
-        chosen = new_event_id() if id_ is None else id_.bytes
-        body = raw if binary else data_of(raw)
-        events = [NewEvent(type_, body, extra, BINARY if binary else JSON, chosen)]
+    events = given.events(target)
     own = StreamAppend(
-        stream,
-        events,
-        _expected(expected_version),
-        labels=labels,
-        timers=new_timers,
-        cancel_timers=cancel_timers,
+        stream, events, version, labels=given.labels, timers=new_timers, cancel_timers=cancel_timers
     )
     others = [StreamAppend(other, [], _checked(version)) for other, version in checks]
     result = run_loop(_append(target, [own, *others], condition))
@@ -189,6 +157,56 @@ def append(
     if (tag := tag_of(stream)) and (second := tag_of(" " + stream.partition("}")[2])):
         note(f"note: only the first pair of braces is a tag, so the tag is {tag!r} and not {second!r}")
     return 0
+
+
+class _EventOptions(NamedTuple):
+    """The options of `append` that describe its events."""
+
+    data: str | None
+    type_: str
+    metadata: str | None
+    id_: UUID | None
+    binary: bool
+    lines: bool
+    labels: tuple[str, ...]
+    no_event: bool
+
+    def check(self, *, changes_timers: bool) -> None:
+        describes_one = self.binary or self.type_ != _TYPE or (self.metadata, self.id_) != (None, None)
+        if self.no_event and (describes_one or self.lines or self.labels or self.data is not None):
+            raise click.UsageError(
+                "--no-event cannot be combined with DATA or with the options of an event"
+            )
+        if self.no_event and not changes_timers:
+            raise click.UsageError("--no-event needs --timer or --cancel-timer")
+        if self.lines and describes_one:
+            raise click.UsageError("--lines cannot be combined with --type, --metadata, --id or --binary")
+
+    def events(self, target: Target) -> list[NewEvent]:
+        """Build the events. This may read standard input."""
+        data = self.data
+        if self.no_event:
+            return []
+        if self.lines:
+            return events_of_lines(given_data(data, target))
+        if data is None and self.type_ != _TYPE and not self.binary and nothing_is_piped_in():
+            deprecated("append_without_data")
+            data = "null"
+        raw = given_data(data, target)
+        metadata = metadata_of(self.metadata)
+        event_id = new_event_id() if self.id_ is None else self.id_.bytes
+        if self.binary:
+            return [NewEvent(self.type_, raw, metadata, BINARY, event_id)]
+        return [NewEvent(self.type_, data_of(raw), metadata, JSON, event_id)]
+
+
+def _either_flag(expected_version: str, expected: str | None) -> str:
+    if expected is None:
+        return expected_version
+    if expected_version != "any":
+        raise click.UsageError("give --expected-version or its deprecated name --expected, not both")
+    deprecated("expected_flag")
+    return expected
 
 
 def _expected(text: str) -> str | int:

@@ -6,7 +6,7 @@ import asyncio
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -290,51 +290,77 @@ def prune(
     kept = map(archive.manifest, archive.complete()[-keep:])
     archived = archive.archived(segment for manifest in kept for segment in manifest.segments())
     _warn_of_archived("a kept backup", archived)
-    retained, purged = archive.retained(plan.files), 0
-    if purge_versions:
-        staying = [version for version in retained.versions if not version.id]
-        retained, purged = retained._replace(versions=staying), len(retained.versions) - len(staying)
-    if (any(plan) or purged) and not dry_run:
+    outcome = _preview(archive, plan, purge_versions=purge_versions)
+    if (any(plan) or outcome.purged) and not dry_run:
         if not yes:
-            note(f"this removes {_removal(plan, purged)}")
+            note(f"this removes {_removal(plan, outcome.purged)}")
             confirm("Remove them?")
         plan = archive.prune(plan)
         purged = archive.purge_versions() if purge_versions else 0
-        retained = archive.retained()
-    in_backups = archive.remains(plan)
-    remains = Remains(True, 0) if any(retained) else in_backups
+        outcome = _Pruned(plan, purged, archive.retained(), archive.remains(plan))
     if as_json:
-        echo_json(
-            {
-                "dry_run": dry_run,
-                "backups": plan.backups,
-                "unfinished": plan.unfinished,
-                "files": len(plan.files),
-                "size_bytes": sum(plan.files.values()),
-                "purged_versions": purged,
-                "archived_files": len(archived),
-                "may_hold_deleted": remains.may_hold_deleted,
-                "clean_before": rfc3339(remains.clean_before_us) if remains.clean_before_us else None,
-                "retained": {
-                    "versions": len(retained.versions),
-                    "size_bytes": sum(version.size for version in retained.versions),
-                    "uploads": retained.uploads,
-                    "unknown": retained.unknown,
-                },
-            }
-        )
+        echo_json({"dry_run": dry_run, **outcome.as_json(), "archived_files": len(archived)})
     else:
-        say(f"{'would remove' if dry_run else 'removed'} {_removal(plan, purged)}")
-        for text in (_describe(in_backups), *_describe_retained(retained, dry_run=dry_run)):
-            say(text)
-    if before_us is not None and before_us > remains.clean_before_us:
-        data = f"may hold data that was deleted before {rfc3339(before_us)}"
-        if before_us > in_backups.clean_before_us:
-            raise click.ClickException(f"the kept backups {data}. {_TO_REMOVE_IT}")
-        raise click.ClickException(f"the bucket {data}, outside the kept backups")
-    if purge_versions and (retained.versions or retained.unknown):
+        for line in outcome.lines(dry_run=dry_run):
+            say(line)
+    if before_us is not None:
+        outcome.require_clean(before_us)
+    if purge_versions and (outcome.retained.versions or outcome.retained.unknown):
         raise click.ClickException("--purge-versions cannot make sure that no removed file stays")
     return 0
+
+
+class _Pruned(NamedTuple):
+    """What `prune` has removed or would remove, and what is left."""
+
+    plan: Pruning
+    purged: int
+    """The number of noncurrent versions removed."""
+    retained: Retained
+    in_backups: Remains
+
+    @property
+    def remains(self) -> Remains:
+        """The deleted data anywhere in the destination."""
+        return Remains(True, 0) if any(self.retained) else self.in_backups
+
+    def as_json(self) -> dict[str, Any]:
+        plan, retained, remains = self.plan, self.retained, self.remains
+        return {
+            "backups": plan.backups,
+            "unfinished": plan.unfinished,
+            "files": len(plan.files),
+            "size_bytes": sum(plan.files.values()),
+            "purged_versions": self.purged,
+            "may_hold_deleted": remains.may_hold_deleted,
+            "clean_before": rfc3339(remains.clean_before_us) if remains.clean_before_us else None,
+            "retained": {
+                "versions": len(retained.versions),
+                "size_bytes": sum(version.size for version in retained.versions),
+                "uploads": retained.uploads,
+                "unknown": retained.unknown,
+            },
+        }
+
+    def lines(self, *, dry_run: bool) -> Iterator[str]:
+        yield f"{'would remove' if dry_run else 'removed'} {_removal(self.plan, self.purged)}"
+        yield _describe(self.in_backups)
+        yield from _describe_retained(self.retained, dry_run=dry_run)
+
+    def require_clean(self, before_us: int) -> None:
+        """Fail if the destination may hold data that was deleted before this time."""
+        data = f"may hold data that was deleted before {rfc3339(before_us)}"
+        if before_us > self.in_backups.clean_before_us:
+            raise click.ClickException(f"the kept backups {data}. {_TO_REMOVE_IT}")
+        if before_us > self.remains.clean_before_us:
+            raise click.ClickException(f"the bucket {data}, outside the kept backups")
+
+
+def _preview(archive: Archive, plan: Pruning, *, purge_versions: bool) -> _Pruned:
+    retained = archive.retained(plan.files)
+    staying = [version for version in retained.versions if not (purge_versions and version.id)]
+    purged = len(retained.versions) - len(staying)
+    return _Pruned(plan, purged, retained._replace(versions=staying), archive.remains(plan))
 
 
 def _removal(plan: Pruning, purged: int) -> str:
