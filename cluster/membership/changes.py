@@ -106,6 +106,8 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
     arrived = changed(node, state=known.state)
     if arrived == known:
         return now
+    if (arrived.zone, arrived.machine) != (known.zone, known.machine):
+        return _next(now, [*others, arrived])  # its replicas were assigned for another place
     _check_members([*others, arrived])
     return _with_members(now, [*others, arrived])
 

@@ -223,6 +223,15 @@ def test_a_change_of_zones_moves_replicas() -> None:
     assert reassign(zoned) is zoned
 
 
+@pytest.mark.parametrize("place", [{"zone": "a"}, {"zone": "a", "machine": "n1"}], ids=["zone", "machine"])
+def test_a_replacement_that_starts_elsewhere_moves_replicas(place: dict[str, str]) -> None:
+    zoned = apply(founded(1, 2, 3, 4), [*map(node, (1, 2, 3, 4), "abcd")], 3)
+    arrived = changed(here(4, "new disk"), **place)
+    moved = join(replace(zoned, "n4", {"n1", "n2", "n3"}), arrived)
+    assert not any({"n1", "n4"} <= set(moved.nodes_of(p)) for p in range(len(moved.replicas)))
+    assert join(moved, arrived) is moved
+
+
 def test_a_plan_says_how_many_bytes_go_where() -> None:
     before = founded(1, 2, 3)
     plan = difference(before, apply(before, [node(2), node(3), node(4)], 3))
