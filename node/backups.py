@@ -6,6 +6,7 @@ log was scavenged, and the command decides what follows from that (`cli.backup.c
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from typing import Any
@@ -79,11 +80,12 @@ class Backups:
             return piece.timestamp_us if piece.first_version == version else 0, piece.index
         return None
 
-    def completed(self, age_s: float) -> None:
+    async def completed(self, age_s: float) -> None:
         """Remember a complete backup of the cluster as it was `age_s` ago."""
         at_us = self._wall_us() - int(age_s * 1e6)
         if at_us > int(self._storage.get_meta(_LAST_BACKUP) or 0):
-            self._storage.put_meta({_LAST_BACKUP: b"%d" % at_us})
+            self._storage.stage_meta({_LAST_BACKUP: b"%d" % at_us})
+        await asyncio.to_thread(self._storage.sync_meta)
 
 
 def backup_age_s(storage: Storage, now_s: float) -> float:

@@ -95,10 +95,6 @@ class Remote(Protocol):
         """Call `report`, in any thread, if the sync of a call that raised `Unavailable` fails (rule 16)."""
         ...
 
-    def stage_meta(self, values: Mapping[str, bytes]) -> None:
-        """Like `Storage.put_meta`, but it never waits for the server: the next sync stores the values."""
-        ...
-
 
 @runtime_checkable
 class IndexesInSteps(Protocol):
@@ -319,6 +315,16 @@ class Storage(Protocol):
     def put_meta(self, values: Mapping[str, bytes]) -> None:
         """Set small metadata values atomically and durably. It blocks for a sync, so call it rarely.
         Raises `DiskFull`, or another `Unavailable` (see `Remote`), after which it can be repeated."""
+        ...
+
+    def stage_meta(self, values: Mapping[str, bytes]) -> None:
+        """Like `put_meta`, but it never waits: the values are visible at once, and the next sync stores
+        them."""
+        ...
+
+    def sync_meta(self) -> None:
+        """Make the staged values durable, whatever the durability of events is. It blocks, so call it in a
+        thread. Raises as `put_meta` does."""
         ...
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:

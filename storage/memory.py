@@ -240,6 +240,13 @@ class MemoryStorage:
         self._check_open()
         self._meta.update(values)
 
+    def stage_meta(self, values: Mapping[str, bytes]) -> None:
+        self._check_open()
+        self._meta.update(values)
+
+    def sync_meta(self) -> None:
+        self._check_open()
+
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
         return checked(self.records(partition, first, INDEX_MAX, bytes_max), partition, first)
 

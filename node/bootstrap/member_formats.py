@@ -186,9 +186,9 @@ class MemberFormats:
         if not newer:
             return
         self._known.update(newer)
-        # If this fails, the stored report is outdated after a restart, and does not count.
+        # If this is lost, the stored report is outdated after a restart, and does not count.
         with ending_on_failure(self._log), suppress(Unavailable):
-            self._store.put_meta({_KEY: msgspec.json.encode(self._known)})
+            self._store.stage_meta({_KEY: msgspec.json.encode(self._known)})
 
     def poll(self, disconnect: Callable[[str, ProtocolError], None]) -> None:
         """When the store gets its first record of a newer format, disconnect the peers that have been

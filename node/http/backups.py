@@ -60,7 +60,7 @@ class BackupSource(Protocol):
 
     def page(self, partition: int, first: int, last: int) -> LogPage: ...
 
-    def completed(self, age_s: float) -> None: ...
+    async def completed(self, age_s: float) -> None: ...
 
 
 _INDEX = {"type": "integer", "minimum": 1, "maximum": VERSION_MAX, "default": 1}
@@ -132,7 +132,7 @@ class BackupRoutes:
         body = await read_body(request, _BODY_BYTES_MAX)
         user = self._administrator(request, body.data)
         age_s = body.decoded(BackupDone).age_s
-        self.backups.completed(age_s)
+        await self.backups.completed(age_s)
         self.audit.acted(user.name, request.remote or "", "complete a backup", "done")
         return respond(request, {"age_s": age_s})
 

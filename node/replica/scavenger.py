@@ -207,6 +207,7 @@ class Scavenger:
         self._stored = None if stored is None else msgspec.msgpack.decode(stored, type=_DurableState)
         absent = storage.get_meta(_ABSENT_KEY)
         self._absent = _Absent() if absent is None else msgspec.msgpack.decode(absent, type=_Absent)
+        self._saving = asyncio.Lock()
         self._newest: dict[int, int | str] = {}
         """By partition, the result of `_newest_record` for the newest request."""
         self._timer: asyncio.TimerHandle | None = None
@@ -249,8 +250,9 @@ class Scavenger:
             self._unapplied = []
         except AllsourceError as error:  # what is already deleted can still be removed
             self._unapplied = [f"the retention policies were not applied: {error.message}"]
-        if self._stored is None:
-            self._save(_DurableState(), _Absent())
+        async with self._saving:
+            if self._stored is None:
+                await self._save(_DurableState(), _Absent())
         self._requested = max(self._requested + 1, self._wall_us())
         self._wake()
 
@@ -507,11 +509,13 @@ class Scavenger:
         cleared, began_s = self._cleared(), self._wall_us() // 1_000_000
         absent = _Absent(self._map_version(), tuple(p for p in self._partitions if p not in self._kept))
         await self._purge(complete=True)
-        self._save(_DurableState(began_s, cleared, self._wall_us() // 1_000_000), absent)
+        async with self._saving:
+            await self._save(_DurableState(began_s, cleared, self._wall_us() // 1_000_000), absent)
 
-    def _save(self, stored: _DurableState, absent: _Absent) -> None:
+    async def _save(self, stored: _DurableState, absent: _Absent) -> None:
         encode = msgspec.msgpack.encode
-        self._storage.put_meta({_KEY: encode(stored), _ABSENT_KEY: encode(absent)})
+        self._storage.stage_meta({_KEY: encode(stored), _ABSENT_KEY: encode(absent)})
+        await asyncio.to_thread(self._storage.sync_meta)
         self._stored, self._absent = stored, absent
 
     # -- the state of the partitions

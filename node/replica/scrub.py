@@ -23,7 +23,7 @@ from typing import Protocol, runtime_checkable
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.storage.interface import Remote, Storage
+from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, Corrupt
 
 STEP_BYTES = 128 << 10
@@ -186,9 +186,7 @@ class Scrub:
         if self._partition == self._partitions:
             self._partition, self.passed_s = 0, int(self._now_s())
         progress = f"{self._partition} {self._began_s} {self.passed_s}"
-        # A sync would block the event loop while a server is down. Lost progress only repeats some work.
-        store = self._storage.stage_meta if isinstance(self._storage, Remote) else self._storage.put_meta
-        store({_PROGRESS_KEY: progress.encode()})
+        self._storage.stage_meta({_PROGRESS_KEY: progress.encode()})  # a loss only repeats some work
 
     def _report(self, partition: int, fault: Corrupt) -> None:
         if self._hosts(partition):

@@ -667,8 +667,11 @@ class PostgresStorage:
         self.stage_meta(values)
         self._sync_unless_outage()
 
+    def sync_meta(self) -> None:
+        self._check_writable()
+        self._sync_unless_outage()
+
     def stage_meta(self, values: Mapping[str, bytes]) -> None:
-        """See `storage.interface.Remote`."""
         self._check_writable()
         with self._lock:
             self._layers[0].meta.update(values)

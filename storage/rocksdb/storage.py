@@ -121,7 +121,7 @@ class RocksStorage:
         self._closed = False
         self._directory = directory
         self._disk_free_bytes_min = disk_free_bytes_min
-        self._checkpointing = Lock()
+        self._checkpointing, self._syncing_meta = Lock(), Lock()
         self._damage: Damage | None = None
         self._reclaimer: Reclaimer | None = None
         self._defers_indexing = False
@@ -808,12 +808,22 @@ class RocksStorage:
         value: bytes | None = self._database.meta.get(keys.named_key(key))
         return value
 
-    @named_faults
     def put_meta(self, values: Mapping[str, bytes]) -> None:
+        self.stage_meta(values)
+        self.sync_meta()
+
+    @named_faults
+    def stage_meta(self, values: Mapping[str, bytes]) -> None:
         if self._fault is not None:
             raise self._fault
         self._commit(dropping(self._database, (), values))
-        self._sync()
+
+    @named_faults
+    def sync_meta(self) -> None:
+        with self._syncing_meta:
+            if self._fault is not None:
+                raise self._fault
+            self._sync()
 
     @named_faults
     def check_meta(self) -> None:
@@ -857,7 +867,7 @@ class RocksStorage:
     # -- closing
 
     def close(self) -> None:
-        with self._checkpointing:  # a running checkpoint needs the database until it ends
+        with self._checkpointing, self._syncing_meta:  # their threads need the database until they end
             self._close()
 
     def _close(self) -> None:

@@ -537,6 +537,10 @@ class StorageContract:
         storage.put_meta({"formed": b""})
         assert storage.get_meta("formed") == b""
         assert storage.get_meta("members") == b"\x00\xff"
+        storage.stage_meta({"formed": b"2"})
+        assert storage.get_meta("formed") == b"2"
+        storage.sync_meta()
+        assert storage.get_meta("formed") == b"2"
 
     def test_properties_are_numbers(self, storage: Storage) -> None:
         log = LogModel(P)

@@ -32,7 +32,7 @@ class StubBackups(StubCheckpoints):
     def page(self, partition: int, first: int, last: int) -> LogPage:
         return LogPage([], 0, (), 0)
 
-    def completed(self, age_s: float) -> None: ...
+    async def completed(self, age_s: float) -> None: ...
 
 
 class StubScavenging:

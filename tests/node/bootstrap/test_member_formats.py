@@ -40,6 +40,7 @@ class Node:
             log_format_max=5,
             get_meta=meta.get,
             put_meta=meta.update,
+            stage_meta=meta.update,
         )
         self.restart()
 

@@ -95,21 +95,12 @@ def filled(partitions: int = 4) -> tuple[MemoryStorage, int]:
     return storage, size
 
 
-def test_storing_the_progress_does_not_wait_for_a_server() -> None:
-    class InServer(MemoryStorage):
-        outage = "the server is down"
-        stage_meta = MemoryStorage.put_meta
-
-        def stop_waiting(self):
-            pass
-
-        def report_failed_syncs(self, report):
-            pass
-
+def test_storing_the_progress_does_not_wait_for_a_sync() -> None:
+    class Slow(MemoryStorage):
         def put_meta(self, values):
-            pytest.fail("this would block the event loop until the server returns")
+            pytest.fail("this would block the event loop")
 
-    storage = InServer(partition_count=3)
+    storage = Slow(partition_count=3)
     bench = Bench(storage)
     bench.run_until(lambda: bench.scrub.passed_s)
     assert Bench(storage).scrub.passed_s == bench.scrub.passed_s
