@@ -19,12 +19,15 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.client import Client
 from tests.lifecycle.machines import Kill, Machines
+from tests.node.users import grant, listed, token_of, write_users
 from tests.storage.postgres_server import PostgresServer
 
 PARTITIONS, FOUNDERS = 3, 3
 TIMEOUT_S = 60
 """The timeout of every request. It is reached only when something is wrong."""
 SECRET = "lifecycle-clients"
+TENANT, QUOTA_BYTES = "tenant", 1500
+"""A user, and its `tag_bytes`."""
 _PORTS = cycle(free_ports(200, span=2))
 
 
@@ -51,6 +54,8 @@ class Cluster:
         self._database = f"lifecycle_{self._id.hex}"
         self._dsn = postgres and postgres.dsn.replace("/postgres?", f"/{self._database}?")
         self._added = 0
+        tenant = listed(TENANT, [grant("append", streams="order-*", tags="shop")])
+        self._users = write_users(directory / "users.yaml", tenant | {"limits": {"tag_bytes": QUOTA_BYTES}})
         for _ in range(FOUNDERS):
             self.add_member()
 
@@ -95,6 +100,7 @@ class Cluster:
             "cluster_id": str(self._id),
             "secret": "lifecycle-nodes",
             "client_secret": SECRET,
+            "auth": {"users_file": str(self._users), "anonymous": "allow"},
             "partitions": PARTITIONS,
             "heartbeat_interval": f"{self._machines.heartbeat_s}s",
             "suspicion_timeout": "2s",
@@ -112,10 +118,11 @@ class Cluster:
         self.config.touch(mode=0o600)
         self.config.write_text(yaml.safe_dump(settings))
 
-    def client(self) -> WatchedClient:
+    def client(self, user: str = "") -> WatchedClient:
         """A client that does not compress, so that a search of the files finds the events' data."""
         addresses = [f"{node['host']}:{node['port']}" for node in self.members.values()]
-        return WatchedClient(addresses, secret=SECRET, timeout_s=TIMEOUT_S, compression=False)
+        secret = token_of(user).text if user else SECRET
+        return WatchedClient(addresses, secret=secret, timeout_s=TIMEOUT_S, compression=False)
 
     def urls(self) -> list[str]:
         """The HTTP address of each machine's first node, whether it runs or not."""

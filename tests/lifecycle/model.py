@@ -93,6 +93,13 @@ class Pending(NamedTuple):
     """Whether a restore has warned that it may lack this timer."""
 
 
+class Ended(NamedTuple):
+    """The final state of a stream's last timer. A deletion of the stream makes it a cancelled one."""
+
+    has_fired: bool
+    step: int
+
+
 @dataclass
 class Model:
     """The state of one cluster."""
@@ -117,8 +124,10 @@ class Model:
     """The cursors that subscribers got in this history."""
     timers: dict[str, Pending] = field(default_factory=dict)
     """By stream."""
-    fired: set[str] = field(default_factory=set)
-    """The streams whose last timer is known to have fired."""
+    ended: dict[str, Ended] = field(default_factory=dict)
+    """By stream without a pending timer, unless a restore has warned that it may be wrong."""
+    charged: tuple[int, int] = (0, 0)
+    """The least and the most bytes that the user with the quota has stored."""
     removed_timers: list[bytes] = field(default_factory=list)
     """The data of the timers that deletions and erasures have cancelled."""
 

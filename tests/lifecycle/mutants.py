@@ -116,6 +116,18 @@ MUTANTS = {
         "append('log-1', 1); set_timer('log-1', 0.5); migrate()",
         "the timer of log-1 is lost",
     ),
+    "import-forgets-fired-timers": Mutant(
+        "cli.transfer.timers.InputTimers._store_ended",
+        AsyncMock(),
+        "append('log-1', 1); set_timer('log-1', 0.5); pass_time(); migrate()",
+        "is cancelled after it has fired",
+    ),
+    "quota-ignores-timers": Mutant(
+        "node.requests.write.tag_quota._timer_bytes",
+        lambda new, request, log: (),
+        "use_quota(False); use_quota(True)",
+        "the quota",
+    ),
     "apply-accepts-an-empty-cluster": Mutant(
         "cli.members.command.is_empty",
         lambda statuses: False,

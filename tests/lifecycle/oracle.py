@@ -18,7 +18,7 @@ from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.ordering import causes_come_first, ordered_scan_is_true
-from tests.lifecycle.timers import no_file_holds_removed_timers, timers_fire_when_due
+from tests.lifecycle.timers import final_states_hold, no_file_holds_removed_timers, timers_fire_when_due
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
 
 
@@ -31,6 +31,7 @@ async def check(world: World) -> None:
 
     async def all_hold() -> None:
         await timers_fire_when_due(world)
+        await final_states_hold(world)
         await events_are_readable(world)
         await labels_are_found(world)
         await conditions_are_true(world)

@@ -33,12 +33,12 @@ from allsource.client import (
     TimerFired,
 )
 from allsource.storage.model.times import as_datetime, rfc3339
-from tests.lifecycle import oracle, timers
+from tests.lifecycle import oracle, quotas, timers
 from tests.lifecycle.applications import FILTERS, GROUPS, SUBSCRIBERS, TYPES, WIDER, Group, Subscriber
-from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TIMEOUT_S, Cluster, files_in
+from tests.lifecycle.cluster import FOUNDERS, PARTITIONS, TENANT, TIMEOUT_S, Cluster, files_in
 from tests.lifecycle.conditions import SEATS
 from tests.lifecycle.labels import labels_for
-from tests.lifecycle.model import DATA_BYTES, Filter, Model, Pending, Stored, Stream, key_of
+from tests.lifecycle.model import DATA_BYTES, Ended, Filter, Model, Pending, Stored, Stream, key_of
 from tests.lifecycle.ordering import causes_come_first
 from tests.lifecycle.world import Backup, World, expect, require
 
@@ -205,23 +205,48 @@ async def set_timer(world: World, stream: str, hours: float) -> None:
         result = await world.client.append(stream, [], timers=[new])
         require(result.duplicate == is_retry, f"setting the timer of {stream} returns {result}")
     model.timers[stream] = timer
-    model.fired.discard(stream)
+    model.ended.pop(stream, None)
 
 
 @step(3, stream=timers.TIMED_STREAMS)
 async def cancel_timer(world: World, stream: str) -> None:
     """Append an event that cancels the timer, unless that has fired."""
     model = world.model
-    only_if(stream in model.timers or stream in model.fired)
+    only_if(
+        stream in {*model.timers, *model.ended} and model.streams.get(stream, Stream()).state != "closed"
+    )
+    has_fired = stream in model.ended and model.ended[stream].has_fired
     events = [new_event(world, TYPES[1], world.random.randbytes(16))]
     try:
         result = await world.client.append(stream, events, cancel_timers=[timers.NAME])
     except TimerFired:
-        require(stream in model.fired, f"the timer of {stream} is said to have fired")
+        require(has_fired, f"the timer of {stream} is said to have fired")
         world.seen["cancellation after the firing"] += 1
     else:
-        require(model.timers.pop(stream, None), f"the timer of {stream} is cancelled after it has fired")
+        require(not has_fired, f"the timer of {stream} is cancelled after it has fired")
+        if model.timers.pop(stream, None):
+            model.ended[stream] = Ended(False, world.step)
         note_stored(world, stream, events, result)
+
+
+@step(3, cancels=YES_NO)
+async def use_quota(world: World, cancels: bool) -> None:
+    """Set a timer and append an event as a user with a quota. Cancelling is possible even at the quota."""
+    model, stream = world.model, quotas.STREAM
+    only_if(not model.may_be_postdated and not world.wrong_clock)
+    due, event = (new_event(world, TYPES[0], world.random.randbytes(16)) for _ in range(2))
+    timer = Pending(world.now_us() + HOUR_S * 1_500_000, due.data, ())
+    async with world.cluster.client(TENANT) as client:
+        with quotas.charged(world):
+            await client.append(stream, [], timers=[Timer(timers.NAME, as_datetime(timer.due_us), due)])
+            model.timers[stream] = timer
+            model.ended.pop(stream, None)
+        with quotas.charged(world):
+            note_stored(world, stream, [event], await client.append(stream, event))
+            next(reversed(model.events.values())).is_effect = False  # this client has read nothing
+        if cancels and model.timers.pop(stream, None):
+            await client.append(stream, [], cancel_timers=[timers.NAME])
+            model.ended[stream] = Ended(False, world.step)
 
 
 # -- deleting
@@ -249,8 +274,7 @@ async def delete(world: World, stream: str, forever: bool) -> None:
     only_if(events and not (forever and stream in SUBSCRIBERS))
     await remove(world, events, "delete", stream, *["--forever"] * forever)
     world.model.streams[stream].state = "closed" if forever else "deleted"
-    timers.note_removed(world.model, stream)
-    world.model.fired.discard(stream)
+    timers.note_removed(world, stream)
     for event in events:
         event.deleted = True
 
@@ -273,7 +297,7 @@ async def erase_by_label(world: World, which: int, is_shared: bool) -> None:
     events = [event for event in labelled if label in event.labels]
     await remove(world, events, "erase", "--label", label)
     for stream in [stream for stream, timer in world.model.timers.items() if label in timer.labels]:
-        timers.note_removed(world.model, stream)
+        timers.note_removed(world, stream)
     for event in events:
         event.erased = True
 
@@ -632,18 +656,22 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
     moment, point = chosen.moment, ("--backup", chosen.id)
     if until and chosen.earlier:
         moment = chosen.earlier[max(0, len(chosen.earlier) - 1 - until)]
-        point = "--until", rfc3339(moment.time_us), "--revive-timers"
+        point = "--until", rfc3339(moment.time_us)
     model, cluster = deepcopy(moment.model), world.new_cluster(on_rocksdb=True)
     words = "restore", chosen.directory, "--into", cluster.config, *point, "--json"
     await interrupt_restore(world, chosen, cluster, *words, *["--undelete"] * undelete)
-    output = await world.run(*words, *["--undelete"] * undelete, may_fail=not undelete, connects=False)
+    output = await world.run(*words, *["--undelete"] * undelete, may_fail=True, connects=False)
+    if output.status and not undelete and "--undelete" in output.text:
+        output, undelete = await world.run(*words, "--undelete", may_fail=True, connects=False), True
+    newest = [one for one in world.backups if one.directory == chosen.directory][-1].moment.model
     if output.status:
-        require("--undelete" in output.text, f"`restore` fails: {output.text}")
-        output, undelete = await world.run(*words, "--undelete", connects=False), True
+        is_doubtful = "--revive-timers" in output.text and timers.may_be_doubtful(model, newest)
+        require(is_doubtful, f"`restore` fails: {output.text}")
+        world.seen["restore refused for a timer"] += 1
+        return
     report = json.loads(output.stdout)
     world.seen["restore that resumes"] += report["resumed_events"] > 0
     missing = {one["stream"]: one for one in report.get("missing", ())}
-    newest = [one for one in world.backups if one.directory == chosen.directory][-1].moment.model
     for event in model.live():
         later, named = newest.events[event.key], missing.get(event.stream, {})
         event.deleted = event.version <= (named.get("deleted") or (0, 0))[1]
@@ -664,6 +692,7 @@ async def restore(world: World, back: int, until: int, undelete: bool) -> None:
     )
     if any("scavenged history" in warning for warning in report["warnings"]):
         timers.note_scavenged_history(model, newest)
+        model.charged = 0, model.charged[1]  # the total is a mark
     running = await change_cluster(world, model, cluster)
     for stream in missing:  # scavenging may have left no trace of its version at that time
         state, version, _ = await oracle.read(world, stream)
@@ -793,7 +822,7 @@ async def migrate(world: World, keep_times: bool = False) -> None:
         world.cluster.export.unlink(missing_ok=True)  # an import stops at an id that its file has twice
     await export(world)
     file, old = world.cluster.export, deepcopy(world.model)
-    model = Model(len(world.clusters), old.events, old.streams, timers=old.timers)
+    model = Model(len(world.clusters), old.events, old.streams, timers=old.timers, ended=old.ended)
     running = await change_cluster(world, model, world.new_cluster())
     await world.run("import", file, *["--keep-times"] * keep_times)
     found = {key_of(event): event.position async for event in world.client.scan()}

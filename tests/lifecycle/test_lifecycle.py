@@ -12,7 +12,7 @@ pytestmark = pytest.mark.long
 EVERY_STEP = parse("""
     append_everywhere(); start_member('ledger', 'payments'); start_member('search', 'logs');
     set_timer('order-1', 0.5); set_timer('order-2', 1.5); set_timer('log-1', 1.5);
-    widen_filter('search'); subscribe('several');
+    use_quota(False); use_quota(True); widen_filter('search'); subscribe('several');
     take_seat('order-a-{hall}', 'erase'); take_seat('order-b-{hall}', 'keep');
     start_member('model', 'all'); react(); subscribe('ordered');
     widen_filter('ledger'); subscribe('orders'); export(); checkpoint(); break_handler('ledger', 'order-1');
@@ -41,6 +41,7 @@ def test_a_run_of_every_step_holds(backend: str) -> None:
     left_out = STEPS.keys() - {call.name for call in outcome.calls}
     assert left_out == ({"checkpoint"} if backend == "postgres" else set())
     assert outcome.seen["restore that resumes"]
+    assert outcome.seen["write rejected by the quota"]
     assert outcome.seen["timer fired"] == 3
 
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from allsource.client import NotFound
-from tests.lifecycle.model import Model, Stored, Stream
+from allsource.client import NotFound, TimerFired
+from tests.lifecycle.model import Ended, Model, Stored, Stream
 from tests.lifecycle.world import World, expect, require
 
 NAME = "timeout"
@@ -47,22 +47,42 @@ async def timers_fire_when_due(world: World) -> None:
         )
         stored.labels = timer.labels
         model.events[stored.key], model.streams[stream] = stored, Stream(event.version)
-        model.fired.add(stream)
+        model.ended[stream] = Ended(True, world.step)
         world.seen["timer fired"] += 1
 
 
-def note_removed(model: Model, stream: str) -> None:
-    """A deletion or an erasure has cancelled the stream's timer, if it has one."""
+async def final_states_hold(world: World) -> None:
+    """The cancellation of a timer that has fired is rejected. That writes nothing."""
+    for stream in [stream for stream, ended in world.model.ended.items() if ended.has_fired]:
+        with suppress(TimerFired):
+            await world.client.append(stream, [], cancel_timers=[NAME])
+            require(False, f"the timer of {stream} is cancelled after it has fired")
+
+
+def note_removed(world: World, stream: str) -> None:
+    """A deletion or an erasure has cancelled the stream's timer, or has forgotten that it fired."""
+    model = world.model
     if timer := model.timers.pop(stream, None):
         model.removed_timers.append(timer.data)
+    if timer or stream in model.ended:
+        model.ended[stream] = Ended(False, world.step)
+
+
+def may_be_doubtful(model: Model, later: Model) -> bool:
+    """Whether a timer of the time of `model` has changed by the `later` time."""
+    return any(
+        (model.timers.get(stream), model.ended.get(stream))
+        != (later.timers.get(stream), later.ended.get(stream))
+        for stream in {*model.timers, *model.ended}
+    )
 
 
 def note_scavenged_history(model: Model, later: Model) -> None:
     """A restore has warned that its time lacks the timers which were superseded by the `later` time."""
-    for stream in TIMED_STREAMS:
-        if stream in model.timers and model.timers[stream] != later.timers.get(stream):
-            model.timers[stream] = model.timers[stream]._replace(may_be_lost=True)
-    model.fired.clear()
+    for stream, timer in model.timers.items():
+        if timer != later.timers.get(stream):
+            model.timers[stream] = timer._replace(may_be_lost=True)
+    model.ended = {stream: one for stream, one in model.ended.items() if one == later.ended.get(stream)}
 
 
 def no_file_holds_removed_timers(world: World, files: Mapping[Path, bytes]) -> None:
