@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from allsource.storage.model import timer_records
 from allsource.storage.model.entry import Entry, NewAppend, Place
+from allsource.storage.model.timer_history import Life, lives_in, packed
 from allsource.storage.model.timer_records import (
     NOWHERE,
-    Life,
     StreamTimers,
     key_of,
     timers_in,
@@ -86,7 +86,9 @@ class ScavengedTimers:
             yield later.stream, timer_records.restoring(timers, self._end_us), is_doubtful
 
     def _at_end(self, before: StreamTimers, later: StreamTimers) -> tuple[StreamTimers, bool]:
-        lives, earlier = timer_records.lives_of(later), timer_records.lives_of(before)
+        lives, earlier = (
+            {life.name_key: life for life in lives_in(each.history)} for each in (later, before)
+        )
 
         def is_settled(key: bytes) -> bool:
             """Whether the name has not changed between the restore point and the later record."""
@@ -119,7 +121,7 @@ class ScavengedTimers:
             revision=later.revision,
             pending=tuple(sorted(pending, key=attrgetter("due_us"))),
             fired=tuple(fired[-FIRED_MAX:]),
-            history=tuple(life for life in later.history if is_settled(life.name_key)),
+            history=packed(life for life in lives.values() if is_settled(life.name_key)),
         )
         return timers, is_doubtful
 

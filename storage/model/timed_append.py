@@ -35,16 +35,22 @@ from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted
 from allsource.storage.model.expected import ANY
 from allsource.storage.model.part_labels import label_bytes
+from allsource.storage.model.timer_history import Life, life_in
 from allsource.storage.model.timer_records import (
     NOWHERE,
     Change,
-    Life,
     StoredTimer,
     StreamTimers,
     key_of,
     newest,
 )
-from allsource.storage.model.timers import FiredTimers, Firing, SetTimer
+from allsource.storage.model.timers import (
+    TIMER_BYTES_MAX,
+    FiredTimers,
+    Firing,
+    SetTimer,
+    too_many_timer_bytes,
+)
 
 Decision = NewAppend | DuplicateIds | ExpectationFailed | Unfinished
 
@@ -90,6 +96,10 @@ class _Asked:
     repeated: dict[str, SetTimer] = field(default_factory=dict)
     imported: FiredTimers | None = None
 
+    def is_idle(self, stream: str, log: DecisionLog) -> bool:
+        """Whether it surely changes nothing, so that the stream's record need not be decoded."""
+        return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
+
     def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
         if self.imported is not None:
             timers = timer_records.with_imported(timers, self.imported)
@@ -102,11 +112,11 @@ class _Asked:
 
     def unmade(self, timers: StreamTimers, original: Place) -> Iterator[str]:
         """The names that the append at `original` did not change like this, nor any later one."""
-        lives, fired = timer_records.lives_of(timers), set(timers.fired)
+        fired = set(timers.fired)
         pending = {timer.name: timer for timer in timers.pending}
         for name in {*self.cancelled, *self.new}:
             key = key_of(name)
-            life = lives.get(key, Life(key))
+            life = life_in(timers.history, key)
             changed_at = life.set_at if life.has_fired else max(life.set_at, life.ended_at)
             if changed_at == NOWHERE:
                 changed_at = timers.history_after
@@ -151,8 +161,11 @@ def _changing(
     request: AppendRequest, decision: NewAppend, key: bytes, log: DecisionLog, now_us: int
 ) -> Decision:
     changes: list[Change] = []
-    newest_index = 0
+    newest_index = size = 0
     for stream, asked in _asked_in(request).items():
+        remembers = bool(key) and not changes
+        if not remembers and asked.is_idle(stream, log):
+            continue
         version, index = log.head(stream)
         if version < 0 and (asked.new or asked.imported) and log.deletion(stream).forever:
             return ExpectationFailed(StreamDeleted(stream), index)
@@ -161,9 +174,12 @@ def _changing(
         after = asked.applied(before, now_us)
         if isinstance(after, Rejected):
             return ExpectationFailed(after, place.index)
-        if key and not changes:
+        if remembers:
             after = timer_records.remembering(after, key)
         changes.append(Change(before, after))
+        size += timer_records.least_size(after) if after != before else 0
+        if size > 2 * TIMER_BYTES_MAX:  # the other streams may have a thousand times as much
+            return ExpectationFailed(too_many_timer_bytes(size), newest_index)
     return _decision(timer_records.with_records(decision, changes, log), newest_index)
 
 
@@ -219,6 +235,7 @@ def _unmade(request: AppendRequest, original: Place, log: DecisionLog) -> Expect
     unmade = [
         (stream, name)
         for stream, asked in _asked_in(request).items()
+        if not asked.is_idle(stream, log)
         for name in asked.unmade(newest(log, stream)[0], original)
     ]
     if not unmade:

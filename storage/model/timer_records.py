@@ -33,6 +33,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from allsource.storage.model import timer_history
 from allsource.storage.model.chunks import PackedEvent, unpack_chunks
 from allsource.storage.model.deletions import Deletion
 from allsource.storage.model.entry import Append, Mark, NewAppend, Place, TimedAppend, TimerRecord
@@ -41,9 +42,10 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
+from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in
+from allsource.storage.model.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
-    HISTORY_MAX,
     KEY_BYTES,
     TIMER_BYTES_MAX,
     TIMERS_MAX,
@@ -59,9 +61,6 @@ COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
 REQUESTS_MAX = 256
 """How many appends without events a stream remembers, to recognize a retry."""
 
-NOWHERE = Place(0, 0)
-_HERE = Place(0, 1)
-"""Stands for the place of the record that holds it, which is unknown until the record is written."""
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
 """An upper bound for what the marks of one record add to an entry."""
@@ -74,21 +73,6 @@ class StoredTimer(NamedTuple):
     due_us: Natural
     event: PackedEvent
     labels: tuple[str, ...]
-
-
-class Life(NamedTuple):
-    """What became of the newest timer of a name."""
-
-    name_key: bytes
-    id_key: bytes = b""
-    """The key of the id that the caller gave its event."""
-    due_key: bytes = b""
-    """The key of its time or delay."""
-    set_at: Place = NOWHERE
-    """This and the two keys are unknown if the timer was set before the history begins."""
-    ended_at: Place = NOWHERE
-    """Where it fired or was cancelled; `NOWHERE` while it is pending."""
-    has_fired: bool = False
 
 
 class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -104,9 +88,9 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The keys of the names whose newest timer has fired, oldest first."""
     requests: tuple[bytes, ...] = ()
     """The keys of the appends without events that changed the timers, oldest first."""
-    history: tuple[Life, ...] = ()
-    """The names that changed last, oldest first."""
-    history_after: Place = _HERE
+    history: bytes = b""
+    """The names that changed last (`timer_history`)."""
+    history_after: Place = HERE
     """The history has every name that changed after this place."""
 
 
@@ -125,6 +109,10 @@ class TimerLog(Protocol):
         """The stream's newest timer record and its place, or an empty record at `NOWHERE`."""
         ...
 
+    def may_have_timers(self, stream: str, names: Sequence[str]) -> bool:
+        """False only if none of these names is pending or has fired. It is cheaper than `timers`."""
+        ...
+
     def mark(self, name: str) -> MarkAt | None:
         """The mark, None if it was never set."""
         ...
@@ -141,19 +129,33 @@ def timers_in(record: bytes) -> StreamTimers:
         raise Corrupt(f"unreadable timer record: {error}") from error
 
 
+class _Undecoded(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of `StreamTimers`."""
+
+    stream: str
+    revision: int
+    queued_us: int
+    pending: msgspec.Raw
+    fired: msgspec.Raw
+
+
+_skim = msgspec.msgpack.Decoder(_Undecoded).decode
+
+
+def may_hold(record: bytes, names: Sequence[str]) -> bool:
+    """`TimerLog.may_have_timers` for a record, without decoding its timers."""
+    try:
+        fields = _skim(record)
+    except ValueError:
+        return True  # `timers_in` reports it
+    pending, fired = bytes(fields.pending), bytes(fields.fired)
+    return any(pack(name) in pending or key_of(name) in fired for name in names)
+
+
 def placed(timers: StreamTimers, place: Place) -> StreamTimers:
     """A record with its own place filled into its history."""
-    history = list(timers.history)
-    for at in reversed(range(len(history))):
-        life = history[at]
-        if life.set_at == _HERE:
-            history[at] = life._replace(set_at=place)
-        elif life.ended_at == _HERE:
-            history[at] = life._replace(ended_at=place)
-        else:
-            break
-    after = place if timers.history_after == _HERE else timers.history_after
-    return replace(timers, history=tuple(history), history_after=after)
+    after = place if timers.history_after == HERE else timers.history_after
+    return replace(timers, history=timer_history.placed(timers.history, place), history_after=after)
 
 
 def newest(log: TimerLog, stream: str) -> tuple[StreamTimers, Place]:
@@ -203,40 +205,33 @@ def key_of(*values: object) -> bytes:
 def life_of(timer: SetTimer) -> Life:
     """The entry of the history for a timer that is being set."""
     event_id = unpack_chunks(timer.chunks)[0][0]
-    return Life(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), _HERE)
+    return Life(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), HERE)
 
 
 def was_set(timers: StreamTimers, candidates: Iterable[SetTimer]) -> set[str]:
     """The names of the candidates that are the newest timer of their name, pending or not. If the history
     lacks a name, a timer of that name that has fired is taken for the same."""
-    lives, fired, names = lives_of(timers), set(timers.fired), set()
+    fired, names = set(timers.fired), set()
     for timer in candidates:
         new = life_of(timer)
-        life = lives.get(new.name_key, Life(new.name_key))
+        life = life_in(timers.history, new.name_key)
         is_same = (life.id_key, life.due_key) == (new.id_key, new.due_key)
         if is_same or (not life.id_key and new.name_key in fired):
             names.add(timer.name)
     return names
 
 
-def lives_of(timers: StreamTimers) -> dict[bytes, Life]:
-    """The history, by the keys of the names."""
-    return {life.name_key: life for life in timers.history}
-
-
 def _with_lives(timers: StreamTimers, new: Sequence[Life]) -> StreamTimers:
-    keys = {life.name_key for life in new}
-    history = [*(life for life in timers.history if life.name_key not in keys), *new]
-    if len(history) > HISTORY_MAX:
-        dropped = history[-HISTORY_MAX - 1]
-        last = dropped.set_at if dropped.ended_at == NOWHERE else dropped.ended_at
-        timers = replace(timers, history_after=last)
-    return replace(timers, history=tuple(history[-HISTORY_MAX:]))
+    history, dropped = timer_history.with_lives(timers.history, new)
+    if dropped is None:
+        return replace(timers, history=history)
+    last = dropped.set_at if dropped.ended_at == NOWHERE else dropped.ended_at
+    return replace(timers, history=history, history_after=last)
 
 
 def without_history(timers: StreamTimers) -> StreamTimers:
     """The timers with a history that begins after their next record."""
-    return replace(timers, history=(), history_after=_HERE)
+    return replace(timers, history=b"", history_after=HERE)
 
 
 def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = False) -> StreamTimers:
@@ -244,8 +239,7 @@ def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = Fa
     keys = [key_of(timer.name) for timer in timers.pending if timer.name in names] if names else []
     if not keys:
         return timers
-    lives = lives_of(timers)
-    ended = [lives.get(key, Life(key))._replace(ended_at=_HERE, has_fired=has_fired) for key in keys]
+    ended = [life_in(timers.history, key)._replace(ended_at=HERE, has_fired=has_fired) for key in keys]
     if has_fired:
         timers = replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:])
     pending = [timer for timer in timers.pending if timer.name not in names]
@@ -332,14 +326,14 @@ def may_have_ended(timers: StreamTimers) -> bool:
     """Whether a timer of the stream may have fired or been cancelled."""
     if timers.fired or (timers.history_after != NOWHERE and timers.revision > 1):
         return True
-    return any(life.ended_at != NOWHERE for life in timers.history)
+    return any(life.ended_at != NOWHERE for life in lives_in(timers.history))
 
 
 def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
     """The `FiredTimers.ended` of a stream."""
     return tuple(
         life.name_key + life.id_key + life.due_key
-        for life in timers.history
+        for life in lives_in(timers.history)
         if life.id_key and life.ended_at != NOWHERE
     )
 
@@ -354,8 +348,12 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
     for keys in imported.ended:
         name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
         if name not in pending:
-            lives[name] = Life(name, event_id, due, NOWHERE, _HERE, name in has_fired)
-    return replace(without_history(timers), fired=tuple(fired[-FIRED_MAX:]), history=tuple(lives.values()))
+            lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in has_fired)
+    return replace(
+        without_history(timers),
+        fired=tuple(fired[-FIRED_MAX:]),
+        history=timer_history.packed(lives.values()),
+    )
 
 
 def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:
@@ -400,6 +398,11 @@ def _marks_of(timers: StreamTimers) -> tuple[Mark, ...]:
     if not timers.pending:
         return (own,)
     return own, Mark(queue_at(timers.queued_us) + own.name[-_DIGEST_CHARS:], 0, timers.revision)
+
+
+def least_size(timers: StreamTimers) -> int:
+    """A lower bound for the bytes of their record."""
+    return len(pack(timers.pending)) + KEY_BYTES * (len(timers.fired) + len(timers.requests))
 
 
 def _records_of(every: Sequence[StreamTimers]) -> tuple[TimerRecord, ...] | TooLarge:

@@ -110,6 +110,9 @@ class _Log:
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         return self.timer_records.get(stream) or (StreamTimers(stream), NOWHERE)
 
+    def may_have_timers(self, stream: str, names: Sequence[str]) -> bool:
+        return stream in self.timer_records
+
     def place_of_append(self, first_event_id: bytes) -> Place | None:
         return None if first_event_id in self.unused_ids else self.known
 

@@ -20,10 +20,10 @@ from allsource.storage.model.labels import Match
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
-from allsource.storage.model.timer_records import StreamTimers, stream_mark, timers_in
+from allsource.storage.model.timer_records import StreamTimers, may_hold, stream_mark, timers_in
 from allsource.storage.reading.committed import was_deleted_by
 from allsource.storage.reading.conditions import ConditionSearch
-from allsource.storage.reading.timers import DecodedRecords, timers_at
+from allsource.storage.reading.timers import DecodedRecords, record_at, timers_at
 
 HEADS_MAX = 4096
 """Stream heads cached per partition, in each of two generations. The same limit applies to tags,
@@ -106,6 +106,13 @@ class LogView:
         if unwritten is None:
             return timers_at(self._indexes, self.partition, stream, decoded=self._decoded)
         return timers_in(unwritten[0]), unwritten[1]
+
+    def may_have_timers(self, stream: str, names: Sequence[str]) -> bool:
+        """See `timer_records.TimerLog.may_have_timers`."""
+        found = self._timers.get(stream_mark(stream)) if self._timers else None
+        if found is None:
+            found = record_at(self._indexes, self.partition, stream, decoded=self._decoded)
+        return found is not None and may_hold(found[0], names)
 
     def tag(self, tag: str) -> tuple[int, int]:
         """`(newest number, index of the entry that holds it)`, or zeros if the tag has no events."""

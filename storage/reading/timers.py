@@ -78,12 +78,20 @@ def timers_at(
     log: Storage, partition: int, stream: str, bound: int = INDEX_MAX, decoded: DecodedRecords | None = None
 ) -> tuple[StreamTimers, Place]:
     """`timer_records.TimerLog.timers` as of log index `bound`. Raises `Corrupt`."""
+    found = record_at(log, partition, stream, bound, decoded)
+    return (StreamTimers(stream), NOWHERE) if found is None else (timers_in(found[0]), found[1])
+
+
+def record_at(
+    log: Storage, partition: int, stream: str, bound: int = INDEX_MAX, decoded: DecodedRecords | None = None
+) -> tuple[bytes, Place] | None:
+    """The record that `timers_at` decodes, if there is one. Raises `Corrupt`."""
     name = stream_mark(stream)
     mark = log.mark(partition, name, index_max=bound) if log.has_format_4 else None
     if mark is None:
-        return StreamTimers(stream), NOWHERE
+        return None
     record, _ = (decoded or DecodedRecords(log, partition)).at(mark, name)
-    return timers_in(record), Place(mark.index, mark.ordinal)
+    return record, Place(mark.index, mark.ordinal)
 
 
 class TimersAsOf(NamedTuple):

@@ -26,8 +26,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import BINARY, Event, NewEvent
 from allsource.storage.model.partition import partition_of
-from allsource.storage.model.timer_records import HISTORY_MAX
-from allsource.storage.model.timers import TIMER_BYTES_MAX, TIMERS_MAX, Timer
+from allsource.storage.model.timers import HISTORY_MAX, TIMER_BYTES_MAX, TIMERS_MAX, Timer
 from allsource.storage.model.times import as_microseconds
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.waiting import DEADLINE_S

@@ -264,3 +264,26 @@ class TimerLogContract:
         assert log.entries_at.call_count == 2
         assert listed(log, TimersAsOf(writer.last)) == writer.pending
         assert log.entries_at.call_count == 4
+
+    def test_a_cancellation_decodes_only_the_records_that_it_changes(self, storage):
+        writer = TimerWriter(storage)
+        writer.write(*[writer.setting(stream, "t", 999) for stream in STREAMS])
+        cancelled = [each for stream in STREAMS for each in cancellations_of(stream, ["absent"])]
+        cancelled += cancellations_of(STREAMS[1], ["t"])
+        del writer.pending[STREAMS[1], "t"]
+        parts = (append_part(STREAMS[0], [NewEvent.json("T")], "any"),)
+        request = AppendRequest(parts, cancelled_timers=tuple(cancelled))
+        with mock.patch.object(reading, "timers_in", wraps=reading.timers_in) as decode:
+            assert writer.write(request)
+        assert decode.call_count == 1
+        assert listed(storage, TimersAsOf(writer.last)) == writer.pending
+
+    def test_an_append_that_changes_too_many_bytes_stops_early(self, storage):
+        writer, large = TimerWriter(storage), NewEvent.json("Due", "x" * 200_000)
+        for stream in STREAMS:
+            timers = timers_of(stream, [Timer("large", as_datetime(999), large)])
+            assert writer.write(AppendRequest((), timers=tuple(timers)))
+        timers = [each for stream in STREAMS for each in writer.setting(stream, "t", 999).timers]
+        with mock.patch.object(reading, "timers_in", wraps=reading.timers_in) as decode:
+            assert not writer.write(AppendRequest((), timers=tuple(timers)))
+        assert decode.call_count < len(STREAMS)

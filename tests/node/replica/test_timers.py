@@ -175,7 +175,7 @@ def test_the_quota_counts_what_timers_store_and_lets_them_be_cancelled():
         path.ask(request("a{x}", **changes), user="ada")[1]
         for changes in (
             {"timers": [timer("a", labels=[letter * 120 for letter in "abcd"])]},
-            {"timers": [timer("a", data="x" * 280)]},
+            {"timers": [timer("a", data="x" * 260)]},
             {"cancel_timers": ["never set"]},
             {"cancel_timers": ["a"]},
         )

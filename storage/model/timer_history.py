@@ -1,0 +1,98 @@
+"""The history in a timer record: what became of the newest timer of each name.
+
+It is a string of fixed-size rows, oldest first. An append decodes only the rows of the names that it
+changes, because it may concern a thousand streams with full histories.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from allsource.storage.model.entry import Place
+from allsource.storage.model.timers import HISTORY_MAX, KEY_BYTES
+
+NOWHERE = Place(0, 0)
+HERE = Place(0, 1)
+"""Stands for the place of the record that holds it, which is unknown until the record is written."""
+
+_PLACE = struct.Struct(">QI")
+_ROW = struct.Struct(f">{KEY_BYTES}s{KEY_BYTES}s{KEY_BYTES}s{_PLACE.size}s{_PLACE.size}s?")
+_PACKED_HERE = b"\xffthis record"
+"""It cannot overlap itself, and is too long to occur by chance, so `placed` can search for it."""
+_NO_KEY = bytes(KEY_BYTES)
+assert len(_PACKED_HERE) == _PLACE.size
+
+
+class Life(NamedTuple):
+    """What became of the newest timer of a name."""
+
+    name_key: bytes
+    id_key: bytes = b""
+    """The key of the id that the caller gave its event."""
+    due_key: bytes = b""
+    """The key of its time or delay."""
+    set_at: Place = NOWHERE
+    """This and the two keys are unknown if the timer was set before the history begins."""
+    ended_at: Place = NOWHERE
+    """Where it fired or was cancelled; `NOWHERE` while it is pending."""
+    has_fired: bool = False
+
+
+def packed(lives: Iterable[Life]) -> bytes:
+    """The history with these rows."""
+    return b"".join(
+        [
+            _ROW.pack(name, event_id, due, _packed_place(set_at), _packed_place(ended_at), has_fired)
+            for name, event_id, due, set_at, ended_at, has_fired in lives
+        ]
+    )
+
+
+def lives_in(history: bytes) -> list[Life]:
+    """All rows."""
+    return [_life_at(history, at) for at in range(0, len(history), _ROW.size)]
+
+
+def life_in(history: bytes, name_key: bytes) -> Life:
+    """The row of a name, or one in which nothing is known."""
+    at = _offset_of(history, name_key)
+    return Life(name_key) if at < 0 else _life_at(history, at)
+
+
+def placed(history: bytes, place: Place) -> bytes:
+    """The history with this place instead of `HERE`."""
+    return history.replace(_PACKED_HERE, _PLACE.pack(*place))
+
+
+def with_lives(history: bytes, new: Sequence[Life]) -> tuple[bytes, Life | None]:
+    """The history with rows that replace those of their names, and the newest row that no longer fits."""
+    for life in new:
+        if (at := _offset_of(history, life.name_key)) >= 0:
+            history = history[:at] + history[at + _ROW.size :]
+    history += packed(new[-HISTORY_MAX - 1 :])
+    excess = len(history) - HISTORY_MAX * _ROW.size
+    return (history[excess:], _life_at(history, excess - _ROW.size)) if excess > 0 else (history, None)
+
+
+def _offset_of(history: bytes, name_key: bytes) -> int:
+    at = history.find(name_key)
+    while at > 0 and at % _ROW.size:
+        at = history.find(name_key, at + 1)
+    return at
+
+
+def _life_at(history: bytes, at: int) -> Life:
+    name, event_id, due, set_at, ended_at, has_fired = _ROW.unpack_from(history, at)
+    if event_id == _NO_KEY:
+        event_id = due = b""
+    return Life(name, event_id, due, _place_in(set_at), _place_in(ended_at), has_fired)
+
+
+def _packed_place(place: Place) -> bytes:
+    return _PACKED_HERE if place == HERE else _PLACE.pack(*place)
+
+
+def _place_in(raw: bytes) -> Place:
+    return HERE if raw == _PACKED_HERE else Place(*_PLACE.unpack(raw))
