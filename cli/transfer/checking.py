@@ -8,16 +8,20 @@ it is stored, unless it is sorted.
 from __future__ import annotations
 
 import asyncio
+import struct
 import time
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from functools import partial
 
-from allsource.cli.event_fields import fields_of
-from allsource.cli.records import Record
-from allsource.cli.transfer.destination import CALL_S, Destination, at_line
+from allsource.cli.event_fields import Fields, fields_of
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.completeness import Completeness
+from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.lines import Stored, section_end_in
+from allsource.cli.transfer.lines import Stored, header_in, section_end_in
 from allsource.client import AccessDenied, InvalidRequest
+from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import event_too_large
 from allsource.storage.model.partition import is_reserved, partition_of
@@ -27,6 +31,17 @@ CLOCK_TOLERANCE_US = 300_000_000
 """How far this machine's clock may be behind the cluster's."""
 OUT_OF_ORDER = "time_out_of_order"
 """The reason of an error for a time that a partition cannot take."""
+_OTHER_OPTIONS = (
+    "But if you imported this input with other options before, repeat those: ids depend on them"
+)
+_LATE_EVENT = (
+    "stream {stream!r} lacks this event, but has later ones from an import, and --sort could store those"
+    " twice. If none of this input is imported yet, pass --new-times in place of --sort. Otherwise move"
+    " this event into a file of its own, repeat the import, and then import that file with --new-times and"
+    f" without --sort. {_OTHER_OPTIONS}"
+)
+_DOUBTFUL = struct.Struct("<16s3q")
+"""An event's id, time and place."""
 
 
 class TimeDecreases(InvalidRequest):
@@ -43,19 +58,19 @@ def time_decreases(partition: int, before: Stored, item: Stored) -> Rejected:
     return at_line(item.place, error)
 
 
-def advice(*, is_sorted: bool, can_sort: bool) -> str:
+def advice(*, can_sort: bool) -> str:
     """What to do about a time that cannot be kept, without storing an event twice."""
-    if is_sorted:
-        return (
-            "To store the events with new times, put those that are not imported yet into a file of their"
-            " own, and pass --new-times in place of --sort"
-        )
     if can_sort:
         return "Add --sort to keep the times, or --new-times to store the events with the current time"
     return (
         "Add --new-times, and keep the other options, to store the remaining events with the current time."
-        " But if you imported this input with other options before, repeat those: ids depend on them"
+        f" {_OTHER_OPTIONS}"
     )
+
+
+def _is_derived(event_id: bytes) -> bool:
+    """Whether the id may depend on the earlier events of its stream in the input."""
+    return event_id[6] >> 4 == 8
 
 
 async def newest_times(destination: Destination) -> list[int]:
@@ -76,56 +91,93 @@ class InputCheck:
     """Takes all records with `add`, and then gives its verdict in `end`. Both raise `InvalidRequest`.
     `newest` are the cluster's `newest_times`, or empty if the events get new times."""
 
-    def __init__(self, reader: EventReader, newest: list[int], event_bytes_max: int) -> None:
+    def __init__(
+        self,
+        reader: EventReader,
+        newest: list[int],
+        event_bytes_max: int,
+        *,
+        is_partial: bool,
+        is_sorted: bool,
+    ) -> None:
         self.is_done = False
         """Whether the rest needs no check. An export with new times is checked while it is put in order."""
         self._reader = reader
         self._newest = newest
         self._bytes_max = event_bytes_max
         self._latest_us = time.time_ns() // 1000 + CLOCK_TOLERANCE_US
+        self._is_partial = is_partial
+        self._is_sorted = is_sorted
+        self._completeness = Completeness()
         self._in_export = False
+        self._last_line = 0
         self._records = 0
         self._has_several_parts = False
         self._last: dict[int, Stored] = {}
-        self._overtaken: dict[int, Stored] = {}
-        """By partition, the last event that is older than the cluster's newest."""
+        self._is_overtaken = False
+        """Whether an event is older than the newest of its partition."""
+        self._doubtful: dict[str, bytearray] = {}
+        """By stream, the events that may be a fault unless an earlier run has stored them: their partition
+        has reached their time, or sorting may have changed their ids."""
         self._decrease: Rejected | None = None
 
     @property
     def can_sort(self) -> bool:
         """Whether the cluster would take the sorted input."""
-        return not (self._overtaken or self._has_several_parts)
+        return not (self._is_overtaken or self._has_several_parts)
 
     def add(self, records: Iterable[Record]) -> int:
         """Returns how many records there were."""
-        reader, before = self._reader, self._records
+        before = self._records
         for record in records:
             fields = fields_of(record)
             if "allsource_export" in fields and not self._newest:
                 self.is_done = True
                 break
             try:
-                if "allsource_export" in fields:
-                    self._in_export, self._has_several_parts, self._last = True, self._records > 0, {}
-                elif reader.is_deletion(fields, in_export=self._in_export):
-                    reader.read_deletion(record, fields)
-                elif not (
-                    ("cursor" in fields and section_end_in(record.text))
-                    or reader.is_timer(fields, in_export=self._in_export)
-                ):
-                    self._add_event(reader.read(record, fields, in_export=self._in_export))
+                self._add_record(record, fields)
             except InvalidRequest as error:
                 raise InvalidRequest(f"{record.place}: {error.message}") from None
             self._records += 1
+            self._last_line = record.place.line
         return self._records - before
+
+    def _add_record(self, record: Record, fields: Fields) -> None:
+        reader, completeness = self._reader, self._completeness
+        if "allsource_export" in fields:
+            header_in(record.text)
+            self._in_export, self._has_several_parts, self._last = True, self._records > 0, {}
+            if not self._is_partial:
+                completeness.header()
+        elif "cursor" in fields and (end := section_end_in(record.text)):
+            if not self._is_partial:
+                completeness.section_end(end)
+        elif reader.is_timer(fields, in_export=self._in_export):
+            completeness.timer()
+        elif reader.is_deletion(fields, in_export=self._in_export):
+            reader.read_deletion(record, fields)
+            completeness.deletion()
+        else:
+            self._add_event(reader.read(record, fields, in_export=self._in_export))
+            completeness.event()
 
     def _add_event(self, item: Stored | None) -> None:
         if item is None:
             return
         if (size := len(item.event.data) + len(item.event.metadata)) > self._bytes_max:
             raise event_too_large(self._bytes_max, size)
-        if not self._newest or is_reserved(item.stream):  # that name may change, and so its partition
+        if is_reserved(item.stream):  # that name may change, and so its partition
             return
+        if self._newest:
+            self._add_time(item)
+        elif self._is_sorted and _is_derived(item.event.id):
+            self._doubt(item)
+
+    def _doubt(self, item: Stored) -> None:
+        packed = _DOUBTFUL.pack(item.event.id, item.timestamp_us, *item.place)
+        self._doubtful.setdefault(item.stream, bytearray()).extend(packed)
+
+    def _add_time(self, item: Stored) -> None:
         if item.timestamp_us > self._latest_us:
             raise InvalidRequest(
                 f"its time {rfc3339(item.timestamp_us)} is in the future. Correct it, or the clock of this"
@@ -135,22 +187,62 @@ class InputCheck:
         before = self._last.get(partition, item)
         if item.timestamp_us < before.timestamp_us and self._decrease is None:
             self._decrease = time_decreases(partition, before, item)
-        if item.timestamp_us < self._newest[partition]:
-            self._overtaken[partition] = item
+        if item.timestamp_us <= self._newest[partition]:
+            self._is_overtaken |= item.timestamp_us < self._newest[partition]
+            self._doubt(item)
         self._last[partition] = item
 
     async def end(self, destination: Destination) -> None:
-        """An overtaken event is a fault unless an earlier run has stored it. That is ruled out here only if
-        its stream has never existed; otherwise the cluster decides."""
+        """The input has ended."""
+        try:
+            self._completeness.end()
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
         if self._decrease is not None:
             raise self._decrease
-        for partition, item in self._overtaken.items():
-            with suppress(AccessDenied):
-                head = await destination.head(item.stream)
-                if head is not None and not head.version:
-                    try:
-                        time_of_append(
-                            partition, item.timestamp_us, self._newest[partition], self._latest_us
-                        )
-                    except InvalidRequest as error:
-                        raise at_line(item.place, error) from None
+        await for_each(self._doubtful, partial(self._check_stream, destination))
+
+    async def _check_stream(self, destination: Destination, stream: str) -> None:
+        """Check the first doubtful event that the stream lacks. If the stream may have lost that event, or
+        the user cannot read it, the cluster decides later."""
+        doubtful = list(_DOUBTFUL.iter_unpack(self._doubtful[stream]))
+        try:
+            if (head := await destination.head(stream)) is None:
+                return
+            found, other_us = await _search(destination, stream, head, [id_ for id_, *_ in doubtful])
+        except AccessDenied:
+            return
+        has_lost = head.first_version > 1
+        start = max(found, default=0) if has_lost else 0
+        missing = next((index for index in range(start, len(doubtful)) if index not in found), None)
+        if missing is None:
+            return
+        event_id, time_us, line, item = doubtful[missing]
+        place, is_chained = Place(line, item), _is_derived(event_id) and not self._in_export
+        if self._is_sorted and is_chained and other_us > time_us:
+            raise at_line(place, InvalidRequest(_LATE_EVENT.format(stream=stream)))
+        if self._newest and (found or not has_lost):
+            partition = partition_of(stream, len(self._newest))
+            try:
+                time_of_append(partition, time_us, self._newest[partition], self._latest_us)
+            except InvalidRequest as error:
+                raise at_line(place, error) from None
+
+
+async def _search(
+    destination: Destination, stream: str, head: Head, ids: list[bytes]
+) -> tuple[set[int], int]:
+    """The indexes of the ids that the stream has. If one is missing, also the time of the stream's newest
+    event with another derived id, or 0."""
+    wanted = {event_id: index for index, event_id in enumerate(ids)}
+    found: set[int] = set()
+    other_us = 0
+    async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
+        async for event in events:
+            if event.id in wanted:
+                found.add(wanted[event.id])
+            elif _is_derived(event.id):
+                other_us = event.timestamp_us
+            if len(found) == len(ids):
+                break
+    return found, other_us

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import NamedTuple, ParamSpec, TypeVar
 
 import msgspec
@@ -89,7 +89,7 @@ class Destination:
             return [], 0
         return page.events, page.current_version
 
-    async def events(self, stream: str, first: int, last: int) -> AsyncIterator[Event]:
+    async def events(self, stream: str, first: int, last: int) -> AsyncGenerator[Event, None]:
         """The events that a stream has between these versions, inclusive."""
         while first <= last:
             page, _ = await self.read(stream, first, min(_PAGE, last + 1 - first))

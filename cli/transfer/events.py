@@ -56,6 +56,9 @@ _LABELS_AS_DATA = (
     "the whole object is stored as the event's data, so 'labels' gives it no labels. To label it, name its"
     " fields stream, type and timestamp, and pass --keep-times in place of --stream, --type and --time"
 )
+_NOT_AGAIN = (
+    "Do that only for other events or another cluster: this one could store the edited events twice"
+)
 
 _Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
 """By stream, version and id: a hash of the event's content, and its place."""
@@ -81,6 +84,7 @@ class EventReader:
         self._keep_times = keep_times
         self._dates_exports = dates_exports
         self._has_reported_labels = False
+        self._has_read = False
         self._unreported = dict(_NOT_STORED)
         if keep_times or new_times:
             del self._unreported["timestamp"]
@@ -97,7 +101,7 @@ class EventReader:
             is_unlabelled = "labels" in given and "data" in given and "labels" not in fields
             if is_unlabelled and not self._has_reported_labels:
                 self._has_reported_labels = True
-                self._warn(f"{record.place}: {_LABELS_AS_DATA}")
+                self._warn(f"{record.place}: {_LABELS_AS_DATA}. {_NOT_AGAIN}")
         elif "specversion" in fields:
             parsed = _cloud_event(record)._replace(timestamp_us=self._time_in(fields, "time"))
             # A redelivery may have other attributes, such as `traceparent`.
@@ -107,11 +111,12 @@ class EventReader:
         try:
             check_keys(fields, _REQUIRED, _KEYS)
         except InvalidRequest as error:
-            if in_export or self._names is not None:
+            if in_export or self._names is not None or self._has_read:  # options apply to all objects
                 raise
             # Without a stream or a type, the other keys are not the problem.
             missing = [f"{key!r} is missing" for key in ("stream", "type") if key not in fields]
             raise InvalidRequest(f"{[*missing, error.message][0]}. {suggest_options(fields, {})}") from None
+        self._has_read = True
         stream = string_in(fields, "stream")
         check_stream_id(stream)
         id_ = id_in(fields)
@@ -193,7 +198,8 @@ class EventReader:
         for key in [key for key in self._unreported if key in fields]:
             reason = self._unreported.pop(key)
             self._warn(
-                f"{place}: {key!r} is not stored, because {reason}; move it into 'metadata' to keep it"
+                f"{place}: {key!r} is not stored, because {reason}; move it into 'metadata' to keep it."
+                f" {_NOT_AGAIN}"
             )
 
     def _check_order(self, parsed: Stored) -> None:

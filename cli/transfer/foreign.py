@@ -30,6 +30,7 @@ _DIGIT_FORMATS = {
 }
 """By their length, the dates without separators that resemble a Unix time."""
 _ZONE_NAME = re.compile(r"\b(?:[A-Z]{2,4}T|MSK|MES?Z)\b")
+_USE_OFFSET = "replace the name with the offset, such as +0200, and read that with %z in --time-format"
 _USUAL_NAMES = {
     "stream": ("stream(id|name)?", "(aggregate|entity|originator)id", "subject|key", "(?!event).+id"),
     "type": ("(event)?type", "event(name)?", "kind|action|topic|name|status", ".+type"),
@@ -57,6 +58,8 @@ class FieldNames:
         """The object's fields under the usual keys. Raises `InvalidRequest`."""
         named = {key: _value_at(fields, path) for key, path in self.paths.items()}
         if missing := [self.paths[key] for key, value in named.items() if not value]:
+            if self._wraps is not None:  # other options would change the ids of the earlier objects
+                raise InvalidRequest(f"the field {missing[0]!r} is missing: add it, or remove this event")
             present_paths = {key: path for key, path in self._given.items() if named[key]}
             raise InvalidRequest(
                 f"the field {missing[0]!r} is missing. {suggest_options(fields, present_paths)}"
@@ -87,12 +90,10 @@ def _in_iso_format(fields: Fields, time_format: str) -> bytes:
     try:
         moment = datetime.strptime(text, time_format)
     except (ValueError, re.error) as error:
-        raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}") from None
+        hint = f". If its zone is not UTC or GMT, {_USE_OFFSET}" if "%Z" in time_format else ""
+        raise InvalidRequest(f"--time-format cannot read {shown_json(raw)}: {error}{hint}") from None
     if moment.tzinfo is None and (zone := _zone_name(text, time_format)) not in ("", "UTC", "GMT"):
-        raise InvalidRequest(
-            f"the zone {zone} in {shown_json(raw)} has no defined offset. Replace it with the offset, such"
-            " as +0200, and read that with %z in --time-format"
-        )
+        raise InvalidRequest(f"the zone {zone} in {shown_json(raw)} has no defined offset: {_USE_OFFSET}")
     return json.dumps(moment.replace(tzinfo=moment.tzinfo or UTC).isoformat()).encode()
 
 

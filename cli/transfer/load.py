@@ -113,7 +113,9 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 )
 @click.option("--time-format", metavar="FORMAT", help="How --time is written, such as '%d.%m.%Y %H:%M'.")
 @click.option("--sort", is_flag=True, help="Sort the whole input by time first. Implies --keep-times.")
-@click.option("--new-times", is_flag=True, help="Store with new times, but with the ids that --time gives.")
+@click.option(
+    "--new-times", is_flag=True, help="Store with new times, but keep the ids of --time and --sort."
+)
 @click.option("--unordered", is_flag=True, help="Store an export faster. Effects may precede causes.")
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
 def load(
@@ -164,8 +166,6 @@ def load(
     paths = {key: path for key, path in given.items() if path is not None}
     if time_format is not None and time is None:
         raise click.UsageError("--time-format needs --time, which names the field")
-    if sort and new_times:  # a late row in a file that has grown would change the ids of stored events
-        raise click.UsageError("--sort keeps the times, so it cannot be combined with --new-times")
     keep_times = keep_times or sort or time is not None
     if paths and keep_times:
         paths.setdefault("timestamp", "timestamp")
@@ -251,9 +251,9 @@ class Import:
         self._keep_times = keep_times
         self._check: InputCheck | None = None
         self._sorted = SortedInput(self._reader, partial=partial) if sort else None
-        self._keep_times = keep_times
-        self._uses_marks = not (partial or keep_times or undelete)
-        """Moving a mark gives its partition the current time, and says that the deletions are applied."""
+        self._uses_marks = not (partial or keep_times or sort or undelete)
+        """Moving a mark gives its partition the current time, and says that the deletions are applied.
+        A sorted export has other sections than its file."""
         self._completeness = Completeness()
         self._part: _Part | None = None
         self._storings: list[Storing] = []
@@ -329,8 +329,7 @@ class Import:
                 if error.details.get("reason") != OUT_OF_ORDER:
                     raise
                 can_sort = isinstance(error, TimeDecreases) and await self._can_sort(client)
-                remedy = advice(is_sorted=self._sorted is not None, can_sort=can_sort)
-                raise InvalidRequest(f"{error.message}. {remedy}") from None
+                raise InvalidRequest(f"{error.message}. {advice(can_sort=can_sort)}") from None
 
     async def _can_sort(self, client: Client) -> bool:
         if self._check is not None:
@@ -340,9 +339,11 @@ class Import:
     async def _check_first(self, client: Client, batches: Iterable[Iterable[Record]]) -> None:
         """Read the whole input without storing it."""
         destination = await _destination(client)
-        reader = EventReader(names=self._names, keep_times=self._keep_times)
+        is_sorted = self._sorted is not None
+        reader = EventReader(names=self._names, keep_times=self._keep_times or is_sorted)
         newest = await newest_times(destination) if self._keep_times else []
-        self._check = InputCheck(reader, newest, (await limits_of(client)).event_bytes_max)
+        bytes_max = (await limits_of(client)).event_bytes_max
+        self._check = InputCheck(reader, newest, bytes_max, is_partial=self._partial, is_sorted=is_sorted)
         progress = ProgressLine("checked", "records")
         try:
             for batch in batches:

@@ -104,7 +104,53 @@ def test_a_file_that_has_grown_by_a_late_row_is_finished_with_new_times(cli):
         0,
         "1 event imported, 2 were there already\n",
     )
-    assert cli.load(rows(1, 5, 3), *BY_FIELDS, "--new-times", "--sort")[0] == 2
+
+
+@pytest.mark.parametrize("options", [(), ("--new-times",)], ids=["kept", "new"])
+def test_a_late_row_in_a_sorted_file_that_has_grown_is_imported_on_its_own(cli, options):
+    assert cli.load(rows(5, 1), *BY_FIELDS, "--sort")[0] == 0
+    others = b"".join(rows(9, who=f"other-{number}") for number in range(20))
+    status, printed = cli.load(rows(5, 1, 3) + others, *BY_FIELDS, "--sort", *options)
+    assert (status, "line 3" in printed, "a file of its own" in printed) == (1, True, True)
+    assert cli.load(rows(5, 1) + others, *BY_FIELDS, "--sort", *options) == (
+        0,
+        "20 events imported, 2 were there already\n",
+    )
+    assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
+    assert len(cli.events()) == 3
+
+
+def test_a_sorted_import_that_the_cluster_stops_is_finished_with_new_times(cli):
+    with cli.node.blocking_client() as client:
+        client.append("{s}gone", NewEvent.json("T"))
+        client.delete("{s}gone")
+    streams = ["{s}1", *(f"other-{number}" for number in range(20))]
+    text = b"".join(rows(5, 1, who=stream) for stream in streams)
+    status, printed = cli.load(text, *BY_FIELDS, "--sort")
+    assert (status, "Add --new-times" in printed, "so far" in printed) == (1, True, True)
+    for _ in range(2):
+        assert cli.load(text, *BY_FIELDS, "--sort", "--new-times")[0] == 0
+        assert {len(cli.events(stream)) for stream in streams} == {2}
+
+
+@pytest.mark.parametrize("options", [(), ("--new-times",)], ids=["kept", "new"])
+def test_a_sorted_import_can_be_repeated_after_an_erasure_and_a_truncation(cli, options):
+    text = rows(4, 3, 2, 1)
+    assert cli.load(text, *BY_FIELDS, "--sort", *options)[0] == 0
+    with cli.node.blocking_client() as client:
+        client.erase("s", [3])
+        client.truncate("s", before=2)
+    assert cli.load(text, *BY_FIELDS, "--sort", *options, "--skip-deleted")[0] == 0
+    assert [one.version for one in cli.events()] == [2, 3, 4]
+
+
+def test_options_are_suggested_only_for_the_first_object(cli):
+    for text, options in (
+        (lines(event(1), event(2, total=5)), ()),
+        (rows(1) + lines({"who": "s", "kind": "T", "at": THEN.isoformat()}), BY_FIELDS),
+    ):
+        status, printed = cli.load(text, *options)
+        assert (status, "line 2" in printed, "--stream" in printed) == (1, True, False)
 
 
 @pytest.mark.usefixtures("small_batches")

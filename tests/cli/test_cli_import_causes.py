@@ -85,3 +85,25 @@ def test_a_finished_run_is_stored_while_its_pipe_stays_open(start, tmp_path):
         writer.submit(write)
         assert target.run("import", pipe) == (0, "40 events imported")
     assert chain_in(target) == list(range(40))
+
+
+@pytest.mark.parametrize("options", [(), ("--keep-times",)], ids=["new times", "kept times"])
+def test_an_export_that_is_cut_off_changes_nothing(start, options):
+    source, target = start(4), start(4)
+    add_chain(source, range(20))
+    source.export()
+    source.write(source.lines()[:-1])
+    assert "--partial" in target.load(*options, status=1)
+    assert chain_in(target) == []
+    assert target.load(*options, "--partial") == "20 events imported"
+
+
+def test_a_sorted_export_is_finished_with_new_times(start):
+    source, target = start(4), start(3)
+    add_chain(source, range(20))
+    source.export()
+    target.db.append("own", NewEvent.json("Own"))
+    assert "Add --new-times" in target.load("--sort", status=1)
+    assert target.load("--sort", "--new-times") == "20 events imported"
+    assert target.load() == "0 events imported, 20 were there already"
+    assert chain_in(target) == list(range(20))
