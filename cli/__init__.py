@@ -7,7 +7,7 @@ Commands:
 - `status`, `basic` (append, read), `streams`, `groups`, `retention`, `transfer` (tail, export, import)
 - `remove` (truncate, delete, erase), `timers`
 - `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
-- `backup`, `checkpoint`, `restore`, `scavenge`, `verify`, `recover` (unsafe-recover)
+- `backup`, `checkpoint`, `restore`, `restore_report`, `scavenge`, `verify`, `recover` (unsafe-recover)
 - `drill`, `bench`, `compile`
 
 Shared code:

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 import click
@@ -20,27 +20,27 @@ from allsource.cli.backup.command import microseconds_of
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
 from allsource.cli.backup.stores import S3
 from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
-from allsource.cli.numbers import ranges
 from allsource.cli.options import (
     json_option,
 )
-from allsource.cli.output import display_path, echo_json, note, say, to_type
+from allsource.cli.output import display_path, echo_json, note, to_type
 from allsource.cli.preflight import reject_leaving_a_volume
+from allsource.cli.restore_report import OpenSource, RestoreReport
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.recovery import highest_generation, offset_above, restored
 from allsource.config.document import ConfigFault
 from allsource.config.load import load_settings
-from allsource.config.schema import Settings
+from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
 from allsource.storage.files.format import Format
 from allsource.storage.model.forced import GENERATION_OFFSET
-from allsource.storage.model.printable import pluralize, printable
-from allsource.storage.model.restore_deletions import Missing
-from allsource.storage.model.restore_point import RestorePoint
-from allsource.storage.model.times import rfc3339
+from allsource.storage.model.printable import pluralize
 from allsource.storage.platform import require_rocksdb
+
+if TYPE_CHECKING:
+    from allsource.storage.rocksdb.restoring import Restored
 
 
 class _Source(click.Path):
@@ -103,12 +103,9 @@ def restore(
     checkpoints: tuple[Path | str, ...],
     file: Path,
     wanted: tuple[str, ...],
-    backup_id: str | None,
-    until_us: int | None,
-    undelete: bool,
-    revive_timers: bool,
-    all_events: bool,
+    *,
     as_json: bool,
+    **point_options: Any,
 ) -> int:
     """Restore a backup or checkpoints into a new cluster.
 
@@ -130,135 +127,105 @@ def restore(
     If the command is interrupted, run it again: it resumes if the input and the config file are the same.
     """
     require_rocksdb()
-    from allsource.cli.backup.restoring import BackupRestore
-    from allsource.storage.rocksdb.restoring import Place, Restore, Restoring
-
-    archive = _archive_in(checkpoints)
-    if archive is None and (backup_id is not None or until_us is not None or undelete):
-        raise click.UsageError(
-            "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
-        )
-    if revive_timers and until_us is None:
-        raise click.UsageError("--revive-timers applies only with --until")
-    if archive is not None and all_events:
-        raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
+    archive, options = _archive_in(checkpoints), _PointOptions(**point_options)
+    options.check(is_backup=archive is not None)
     settings = load_settings(file)
+    nodes = _chosen_nodes(settings, file, wanted)
+    reject_leaving_a_volume(settings, nodes)
+    with ExitStack() as undo:
+        if archive is None:
+            source = _open_checkpoints(checkpoints, options, undo)
+        else:
+            source = _open_backup(archive, options, undo)
+        _check(settings, file, source.restoring.source, "checkpoints" if archive is None else "backups")
+        for warning in source.warnings:
+            note(f"warning: {warning}")
+        done = _write(source, settings, nodes)
+    obstacles = list(_missing_prerequisites(settings, file, [node.id for node in nodes]))
+    report = RestoreReport(source, {node.id: node.data_dir for node in nodes}, done, obstacles)
+    if as_json:
+        echo_json({"cluster_id": settings.cluster_id, **report.as_json()})
+    else:
+        report.show(file, is_partial=bool(wanted), undelete=options.undelete)
+    return 0
+
+
+class _PointOptions(NamedTuple):
+    """The options that choose the state to restore."""
+
+    backup_id: str | None
+    until_us: int | None
+    undelete: bool
+    revive_timers: bool
+    all_events: bool
+
+    def check(self, *, is_backup: bool) -> None:
+        if not is_backup and (self.backup_id is not None or self.until_us is not None or self.undelete):
+            raise click.UsageError(
+                "--backup, --until and --undelete need a DEST that `allsource backup` wrote to"
+            )
+        if self.revive_timers and self.until_us is None:
+            raise click.UsageError("--revive-timers applies only with --until")
+        if is_backup and self.all_events:
+            raise click.UsageError("--all-events applies only to checkpoints; a backup ends at its cut")
+
+
+def _chosen_nodes(settings: Settings, file: Path, wanted: Sequence[str]) -> list[NodeSettings]:
     known = [node.id for node in settings.nodes]
     if unknown := sorted(set(wanted) - set(known)):
         raise click.UsageError(f"{file} has no node {unknown[0]!r}; it has {', '.join(known)}")
-    places = [
-        Place(node.id, node.data_dir)
-        for node in settings.nodes
-        if not wanted or node.id in wanted or node.machine in wanted
-    ]
-    reject_leaving_a_volume(settings, [settings.node(place.node_id) for place in places])
-    ignored: dict[Path, list[int]] = {}
-    warnings: list[str] = []
-    missing: list[Missing] = []
-    restoring: Restore
-    with ExitStack() as undo:
-        if archive is None:
-            restoring = undo.enter_context(Restoring(list(map(Path, checkpoints)), all_events=all_events))
-            highest, ignored = highest_generation(restoring.logs()), restoring.ignored
-        else:
-            line = ProgressLine("restored", "positions")
-            undo.callback(line.end)
-            restoring = BackupRestore(
-                archive,
-                backup_id=backup_id,
-                until_us=until_us,
-                undelete=undelete,
-                revive_timers=revive_timers,
-                progress=line.passed,
+    return [node for node in settings.nodes if not wanted or node.id in wanted or node.machine in wanted]
+
+
+def _open_checkpoints(paths: Sequence[Path | str], options: _PointOptions, undo: ExitStack) -> OpenSource:
+    from allsource.storage.rocksdb.restoring import Restoring
+
+    restoring = undo.enter_context(Restoring(list(map(Path, paths)), all_events=options.all_events))
+    return OpenSource(restoring, highest_generation(restoring.logs()), restoring.ignored)
+
+
+def _open_backup(archive: Archive, options: _PointOptions, undo: ExitStack) -> OpenSource:
+    from allsource.cli.backup.restoring import BackupRestore
+
+    line = ProgressLine("restored", "positions")
+    undo.callback(line.end)
+    restoring = BackupRestore(
+        archive,
+        backup_id=options.backup_id,
+        until_us=options.until_us,
+        undelete=options.undelete,
+        revive_timers=options.revive_timers,
+        progress=line.passed,
+    )
+    return OpenSource(
+        restoring, restoring.highest_copy, {}, restoring.manifest.id, restoring.warnings, restoring.missing
+    )
+
+
+def _write(source: OpenSource, settings: Settings, nodes: Sequence[NodeSettings]) -> list[Restored]:
+    """Write the nodes' data directories."""
+    from allsource.storage.rocksdb.restoring import Place
+
+    places = [Place(node.id, node.data_dir) for node in nodes]
+    founding, offset = founding_map(settings), offset_above(source.highest_generation)
+    voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
+    try:
+        return list(
+            track(
+                source.restoring.run(
+                    places, settings.cluster_id, founding.replicas, voters=voters, meta=meta
+                ),
+                "restoring",
+                settings.partitions,
+                console=Console(stderr=True),
+                disable=source.backup_id is not None or not sys.stderr.isatty(),
+                transient=True,
             )
-            highest, warnings, backup_id = restoring.highest_copy, restoring.warnings, restoring.manifest.id
-            missing = restoring.missing
-        _check(settings, file, restoring.source, "checkpoints" if archive is None else "backups")
-        for warning in warnings:
-            note(f"warning: {warning}")
-        founding, offset = founding_map(settings), offset_above(highest)
-        voters, meta = restored(founding, offset).replicas, {GENERATION_OFFSET: b"%d" % offset}
-        try:
-            done = list(
-                track(
-                    restoring.run(places, settings.cluster_id, founding.replicas, voters=voters, meta=meta),
-                    "restoring",
-                    settings.partitions,
-                    console=Console(stderr=True),
-                    disable=archive is not None or not sys.stderr.isatty(),
-                    transient=True,
-                )
-            )
-        except (OSError, KeyboardInterrupt):
-            same = "" if archive is None else f" with --backup {backup_id}"
-            note(f"allsource: the restore is unfinished; run the command again{same} to resume it")
-            raise
-    events, point = sum(part.events for part in done), restoring.point
-    omitted, resumed = sum(part.omitted for part in done), sum(part.resumed for part in done)
-    rewound = sorted({group for part in done for group in part.rewound})
-    suspended, timers = restoring.retention.policies, sum(part.timers for part in done)
-    obstacles = list(_missing_prerequisites(settings, file, [place.node_id for place in places]))
-    if as_json:
-        echo_json(
-            {
-                "cluster_id": settings.cluster_id,
-                "events": events,
-                "consistent_cut": not point.no_cut,
-                "no_cut_because": point.no_cut or None,
-                "omitted_events": omitted,
-                "resumed_events": resumed,
-                "rewound_groups": rewound,
-                "suspended_policies": [policy.as_json() for policy in suspended],
-                "pending_timers": timers,
-                "missing": [gap._asdict() for gap in missing],
-                "ignored_replicas": {str(path): numbers for path, numbers in ignored.items()},
-                "before_start": obstacles,
-                "nodes": {place.node_id: str(place.path) for place in places},
-                "partitions": [part._asdict() for part in done],
-                **({} if archive is None else {"backup": backup_id, "warnings": warnings}),
-            }
         )
-    else:
-        for removed in missing:
-            say(printable(f"missing in {removed.stream}: {_versions(removed)}"))
-        say(
-            f"restored {pluralize(len(done), 'partition')} with {pluralize(events, 'position')} (events,"
-            " including deleted ones and system records) into"
-            f" {', '.join(str(p.path) for p in places)}"
-        )
-        if resumed:
-            say(f"resumed an interrupted restore, which had written {pluralize(resumed, 'position')}")
-        if archive is not None:
-            others = f"; restore the other nodes with --backup {backup_id}" if wanted else ""
-            say(f"from backup {backup_id}{others}")
-        for text in _guarantee(point, omitted, rewound):
-            say(text)
-        for path, numbers in ignored.items():
-            say(f"ignored in {path}: partition {ranges(numbers)}, whose log `unsafe-recover` had given up")
-        if missing:
-            say(
-                "the versions listed above were scavenged before the backup copied them; an older"
-                " backup may hold some of them"
-                if undelete
-                else "the versions listed above were deleted later, under a retention policy, and stay"
-                " deleted; --undelete brings back those that the backup holds"
-            )
-        if suspended:
-            say("these retention policies are suspended, and delete nothing:")
-            for policy in suspended:
-                say(f"  {policy.describe()}")
-            say(
-                f"after the start, review them and run `{to_type('retention', 'resume', '--config', file)}`"
-            )
-        if timers:
-            say(
-                f"{pluralize(timers, 'timer is', 'timers are')} pending; the overdue ones fire as soon"
-                " as the new cluster starts"
-            )
-        if obstacles:
-            note("\n  ".join(["warning: fix these files before you start the new cluster:", *obstacles]))
-        say(f"start the new cluster: {to_type('launch', file)}")
-    return 0
+    except (OSError, KeyboardInterrupt):
+        same = "" if source.backup_id is None else f" with --backup {source.backup_id}"
+        note(f"allsource: the restore is unfinished; run the command again{same} to resume it")
+        raise
 
 
 def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
@@ -272,33 +239,6 @@ def _archive_in(sources: Sequence[Path | str]) -> Archive | None:
                 raise click.UsageError(f"{source} holds backups of a whole cluster; pass it alone")
             return Archive(str(source))
     return None
-
-
-def _versions(missing: Missing) -> str:
-    spans = [(missing.deleted, "")] if missing.deleted else []
-    spans += [(span, " (erased)") for span in missing.erased]
-    listed = [f"{low}{how}" if low == high else f"{low}-{high}{how}" for (low, high), how in spans]
-    is_one = len(spans) == 1 and spans[0][0][0] == spans[0][0][1]
-    return f"version{'' if is_one else 's'} {', '.join(listed)}"
-
-
-def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
-    """What the user can rely on, line by line."""
-    if not point.no_cut:
-        yield "consistent cut: all partitions and consumer groups are restored to the same instant"
-        if omitted:
-            yield f"left out: {pluralize(omitted, 'position')} after the cut; --all-events includes all"
-        return
-    yield f"no consistent cut: {point.no_cut}"
-    if point.horizon_us is None:
-        yield "the checkpoints show no writes while they were taken; consumer groups keep their positions"
-        return
-    yield "the partitions end at different times, so an event may be there without the event that caused it"
-    if rewound:
-        yield (
-            f"consumer groups rewound to {rfc3339(point.horizon_us)}, which handle some events again:"
-            f" {', '.join(rewound)}"
-        )
 
 
 def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
