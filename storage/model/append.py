@@ -624,28 +624,13 @@ def decide(
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion. `checked_to` is
     that of an earlier decision which was `Unfinished`."""
-    known: Place | None = None
-    expired: Place | None = None
-    for _, first_id, _ in checked:
-        place = log.place_of_append(first_id)
-        if place is not None and place != expired and (known is None or place < known):
-            if log.has_expired(place):
-                expired = place
-            else:
-                known = place
-    if known is not None:
+    if (known := _earliest_known(checked, log)) is not None:
         return DuplicateIds(known)
-    if request.marks and (settled := _decide_marks(request, log)) is not None:
+    has_guards = (
+        request.marks or request.expected_tag != ANY or request.checks or request.condition is not None
+    )
+    if has_guards and (settled := _decide_guards(request, log, checked_to)) is not None:
         return settled
-    if request.expected_tag != ANY:
-        tag = tag_of(request.parts[0].stream)
-        number, index = log.tag(tag)
-        if number != request.expected_tag:
-            return ExpectationFailed(WrongExpectedTag(tag, request.expected_tag, number), index)
-    if request.checks and (failed := _decide_checks(request.checks, log)) is not None:
-        return failed
-    if request.condition is not None and (unmet := _decide_condition(request, log, checked_to)) is not None:
-        return unmet
     decided: list[Part] = []
     data: list[bytes] = []
     numbers: dict[str, int] = {}
@@ -658,14 +643,11 @@ def decide(
         version, index = log.head(stream)
         if several:
             version = versions.get(stream, version)
+            versions[stream] = abs(version) + count
         if version < 0:  # the stream is deleted; reopening it continues after its old version
-            if log.deletion(stream).forever:
-                return ExpectationFailed(StreamDeleted(stream), index)
-            if not is_met(expected, 0):
-                return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), 0), index)
+            if (refused := _decide_reopening(stream, expected, log)) is not None:
+                return ExpectationFailed(refused, index)
             version, expected = -version, ANY
-        if several:
-            versions[stream] = version + count
         if expected != ANY and not is_met(expected, version):
             return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), version), index)
         first_number = 0
@@ -678,6 +660,44 @@ def decide(
     if request.labels:
         decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
+
+
+def _earliest_known(checked: Sequence[CheckedEvents], log: DecisionLog) -> Place | None:
+    """The earliest append within the deduplication window that has the first id of one of the parts."""
+    known: Place | None = None
+    expired: Place | None = None
+    for _, first_id, _ in checked:
+        place = log.place_of_append(first_id)
+        if place is not None and place != expired and (known is None or place < known):
+            if log.has_expired(place):
+                expired = place
+            else:
+                known = place
+    return known
+
+
+def _decide_guards(
+    request: AppendRequest, log: DecisionLog, checked_to: int
+) -> DuplicateIds | ExpectationFailed | Unfinished | None:
+    """The reason not to write that lies outside the append's own streams, if there is one."""
+    if request.marks and (settled := _decide_marks(request, log)) is not None:
+        return settled
+    if request.expected_tag != ANY:
+        tag = tag_of(request.parts[0].stream)
+        number, index = log.tag(tag)
+        if number != request.expected_tag:
+            return ExpectationFailed(WrongExpectedTag(tag, request.expected_tag, number), index)
+    if request.checks and (failed := _decide_checks(request.checks, log)) is not None:
+        return failed
+    return None if request.condition is None else _decide_condition(request, log, checked_to)
+
+
+def _decide_reopening(
+    stream: str, expected: int, log: DecisionLog
+) -> StreamDeleted | WrongExpectedVersion | None:
+    if log.deletion(stream).forever:
+        return StreamDeleted(stream)
+    return None if is_met(expected, 0) else WrongExpectedVersion(stream, show_expected(expected), 0)
 
 
 def _decide_checks(checks: Sequence[StreamCheck], log: DecisionLog) -> ExpectationFailed | None:
