@@ -134,10 +134,31 @@ class ReplicaContext(NamedTuple):
         return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.has_many_users)
 
 
+class _Base(NamedTuple):
+    """The components that the background tasks use."""
+
+    context: ReplicaContext
+    driver: Driver
+    service: Service
+    reconciler: Reconciler
+    cluster_clock: ClusterClock
+
+    def timestamp_us(self) -> int:
+        clocks = self.context.clocks
+        return self.cluster_clock.time(clocks.wall(), clocks.steady())
+
+    def earliest_us(self) -> int:
+        """The time by which events expire and timers fire, or 0 while the cluster has other machines and
+        this node knows only its own clock."""
+        clocks = self.context.clocks
+        if len(set(self.reconciler.machines.values())) == 1:
+            return clocks.wall()
+        return self.cluster_clock.earliest(clocks.wall(), clocks.steady())
+
+
 def build_member(context: ReplicaContext) -> ServingNode:
     """Build a `ServingNode`. The caller must start it."""
-    settings, storage, clocks, log = context.settings, context.storage, context.clocks, context.log
-    map_store = context.map_store
+    settings, storage, log, map_store = context.settings, context.storage, context.log, context.map_store
     present = map_store.map()
     local = LocalReplicas(storage, present.partitions + 1)
     damage = DamagedPartitions(storage, sorted(local.kept))
@@ -145,92 +166,25 @@ def build_member(context: ReplicaContext) -> ServingNode:
         _start_history(storage, present, damage.states())
     states = damage.states()
     core = _build_core(context, present, local.kept, states)
-    cluster_clock = ClusterClock()
-    driver = Driver(
-        core,
-        storage,
-        context.network,
-        states,
-        loop=context.loop,
-        clock=clocks.steady,
-        suspicion_us=settings.suspicion_timeout_ms * 1000,
-        sync_inline=storage.sync_is_short,
-        wall_us=clocks.wall,
-        has_many_users=context.has_many_users,
-        indexes=storage if isinstance(storage, IndexesInSteps) else None,
-    )
-    if isinstance(storage, Remote):
-        storage.report_failed_syncs(lambda error: end_for_failed_sync(log, error))
-    entries = RecentEntries(storage)
+    driver = _build_driver(context, core, states)
+    cluster_clock, entries = ClusterClock(), RecentEntries(storage)
     pages = Pages(storage, entries, settings.limits)
     service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
-    disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
-    clock = ClockWatch(
-        context.node_id,
-        cluster_clock,
-        clocks.steady,
-        clocks.wall,
-        lambda: max((group.log.last_timestamp_us for group in core.groups.values()), default=0),
-        log,
-    )
-    reconciler = Reconciler(
-        context.node_id,
-        present,
-        local,
-        storage,
-        driver,
-        pages,
-        damage,
-        log,
-        ahead=core.peer_ahead,
-        ask=lambda peer, question, reply: context.network.request(peer, question, MAP_TIMEOUT_MS, reply),
-        remember=map_store.remember,
-        left=map_store.left,
-    )
-    controller = Controller(
-        service.submit,
-        reconciler,
-        core,
-        lambda: [node.id for node in core.registry.healthy_nodes()],
-        context.node_id,
-        context.loop,
-        log,
-        highest_generation(state for partition, state in states.items() if partition != present.control),
-        read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
-        locate=map_store.locate,
-        resize_refusal=context.resize_refusal,
-    )
-    retention = Retention(
-        storage,
-        driver.replica,
-        core.groups,
-        service.submit,
-        refusal=context.deletion_refusal,
-        steady_us=clocks.steady,
-        earliest_us=lambda: _earliest_us(cluster_clock, clocks, reconciler.machines),
-        timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-        log=log,
-    )
-    timers = Timers(
-        storage,
-        driver.replica,
-        core.groups,
-        service.submit,
-        settings.limits,
-        quarantine=driver.quarantine,
-        steady_us=clocks.steady,
-        earliest_us=lambda: _earliest_us(cluster_clock, clocks, reconciler.machines),
-        timestamp_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-        log=log,
-    )
-    activity = ActivityRecorder(
-        driver.replica,
-        context.instruments,
-        storage.properties,
-        cluster_clock,
-        steady_us=clocks.steady,
-        wall_us=clocks.wall,
-        log=log,
+    reconciler = _build_reconciler(context, local, driver, pages, damage)
+    base = _Base(context, driver, service, reconciler, cluster_clock)
+    disk = DiskWatch(storage, core, driver.yield_leadership, context.clocks.steady, log)
+    clock = _build_clock_watch(base)
+    controller = _build_controller(base, states)
+    retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
+    polls = (
+        disk.poll,
+        clock.poll,
+        reconciler.poll,
+        controller.poll,
+        retention.poll,
+        timers.poll,
+        activity.tick,
+        lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
     )
     return ServingNode(
         driver,
@@ -243,63 +197,162 @@ def build_member(context: ReplicaContext) -> ServingNode:
         log_ends=log_ends_of(states),
         promises_last=settings.durability == "fsync",
         peers=PeerWatch(core, context.network.renew, context.instruments, log),
-        poller=Poller(
-            (
-                disk.poll,
-                clock.poll,
-                reconciler.poll,
-                controller.poll,
-                retention.poll,
-                timers.poll,
-                activity.tick,
-                lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
-            ),
-            settings.heartbeat_interval_ms / 1000,
-            context.loop,
-        ),
-        scrub=Scrub(
-            storage,
-            settings.partitions + 1,
-            lambda partition: partition in core.groups,
-            driver.quarantine,
-            settings.storage.scrub_bytes_per_s,
-            call_later=context.loop.call_later,
-            now_s=lambda: clocks.wall() / 1e6,
-            log=log,
-        ),
-        scavenger=Scavenger(
-            storage,
-            driver.replica,
-            local.kept,
-            settings.scavenge,
-            submit=service.submit,
-            quarantine=driver.quarantine,
-            refusal=context.deletion_refusal,
-            apply_policies=retention.apply_now,
-            map_version=lambda: reconciler.map.version,
-            loop=context.loop,
-            steady_us=clocks.steady,
-            wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-            log=log,
-        ),
+        poller=Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
+        scrub=_build_scrub(context, driver),
+        scavenger=_build_scavenger(base, local, retention),
         retention=retention,
         timers=timers,
         leadership_log=LeadershipLog(log.info, context.loop.call_later),
         activity=activity,
         cluster_clock=cluster_clock,
         clock_watch=clock,
-        clock=clocks.steady,
+        clock=context.clocks.steady,
         instruments=context.instruments,
         log=log,
     )
 
 
-def _earliest_us(cluster_clock: ClusterClock, clocks: Clocks, machines: Mapping[str, str]) -> int:
-    """The time by which events expire and timers fire, or 0 while the cluster has other machines and this
-    node knows only its own clock."""
-    if len(set(machines.values())) == 1:
-        return clocks.wall()
-    return cluster_clock.earliest(clocks.wall(), clocks.steady())
+def _build_driver(context: ReplicaContext, core: MultiRaft, states: Mapping[int, PartitionState]) -> Driver:
+    storage = context.storage
+    if isinstance(storage, Remote):
+        storage.report_failed_syncs(lambda error: end_for_failed_sync(context.log, error))
+    return Driver(
+        core,
+        storage,
+        context.network,
+        states,
+        loop=context.loop,
+        clock=context.clocks.steady,
+        suspicion_us=context.settings.suspicion_timeout_ms * 1000,
+        sync_inline=storage.sync_is_short,
+        wall_us=context.clocks.wall,
+        has_many_users=context.has_many_users,
+        indexes=storage if isinstance(storage, IndexesInSteps) else None,
+    )
+
+
+def _build_reconciler(
+    context: ReplicaContext, local: LocalReplicas, driver: Driver, pages: Pages, damage: DamagedPartitions
+) -> Reconciler:
+    return Reconciler(
+        context.node_id,
+        context.map_store.map(),
+        local,
+        context.storage,
+        driver,
+        pages,
+        damage,
+        context.log,
+        ahead=driver.replica.core.peer_ahead,
+        ask=lambda peer, question, reply: context.network.request(peer, question, MAP_TIMEOUT_MS, reply),
+        remember=context.map_store.remember,
+        left=context.map_store.left,
+    )
+
+
+def _build_clock_watch(base: _Base) -> ClockWatch:
+    context, core = base.context, base.driver.replica.core
+    return ClockWatch(
+        context.node_id,
+        base.cluster_clock,
+        context.clocks.steady,
+        context.clocks.wall,
+        lambda: max((group.log.last_timestamp_us for group in core.groups.values()), default=0),
+        context.log,
+    )
+
+
+def _build_controller(base: _Base, states: Mapping[int, PartitionState]) -> Controller:
+    context, core, control = base.context, base.driver.replica.core, base.reconciler.map.control
+    return Controller(
+        base.service.submit,
+        base.reconciler,
+        core,
+        lambda: [node.id for node in core.registry.healthy_nodes()],
+        context.node_id,
+        context.loop,
+        context.log,
+        highest_generation(state for partition, state in states.items() if partition != control),
+        read_bytes_per_s=context.settings.storage.catch_up_bytes_per_s,
+        locate=context.map_store.locate,
+        resize_refusal=context.resize_refusal,
+    )
+
+
+def _build_retention(base: _Base) -> Retention:
+    context, replica = base.context, base.driver.replica
+    return Retention(
+        context.storage,
+        replica,
+        replica.core.groups,
+        base.service.submit,
+        refusal=context.deletion_refusal,
+        steady_us=context.clocks.steady,
+        earliest_us=base.earliest_us,
+        timestamp_us=base.timestamp_us,
+        log=context.log,
+    )
+
+
+def _build_timers(base: _Base) -> Timers:
+    context, replica = base.context, base.driver.replica
+    return Timers(
+        context.storage,
+        replica,
+        replica.core.groups,
+        base.service.submit,
+        context.settings.limits,
+        quarantine=base.driver.quarantine,
+        steady_us=context.clocks.steady,
+        earliest_us=base.earliest_us,
+        timestamp_us=base.timestamp_us,
+        log=context.log,
+    )
+
+
+def _build_activity(base: _Base) -> ActivityRecorder:
+    context = base.context
+    return ActivityRecorder(
+        base.driver.replica,
+        context.instruments,
+        context.storage.properties,
+        base.cluster_clock,
+        steady_us=context.clocks.steady,
+        wall_us=context.clocks.wall,
+        log=context.log,
+    )
+
+
+def _build_scrub(context: ReplicaContext, driver: Driver) -> Scrub:
+    return Scrub(
+        context.storage,
+        context.settings.partitions + 1,
+        lambda partition: partition in driver.replica.core.groups,
+        driver.quarantine,
+        context.settings.storage.scrub_bytes_per_s,
+        call_later=context.loop.call_later,
+        now_s=lambda: context.clocks.wall() / 1e6,
+        log=context.log,
+    )
+
+
+def _build_scavenger(base: _Base, local: LocalReplicas, retention: Retention) -> Scavenger:
+    context = base.context
+    return Scavenger(
+        context.storage,
+        base.driver.replica,
+        local.kept,
+        context.settings.scavenge,
+        submit=base.service.submit,
+        quarantine=base.driver.quarantine,
+        refusal=context.deletion_refusal,
+        apply_policies=retention.apply_now,
+        map_version=lambda: base.reconciler.map.version,
+        loop=context.loop,
+        steady_us=context.clocks.steady,
+        wall_us=base.timestamp_us,
+        log=context.log,
+    )
 
 
 def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, PartitionState]) -> None:
