@@ -51,7 +51,7 @@ from allsource.node.bootstrap.partial_founding import PartialFounding
 from allsource.node.checkpoints import Checkpoints, ScavengeControl
 from allsource.node.compiled import loading
 from allsource.node.console.site import ConsoleSite, schemes_of
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers
 from allsource.node.http.error_log import ClientErrorLog
@@ -387,50 +387,56 @@ class Parts:
         app = make_app(
             participation,
             limits=settings.limits,
-            metrics_render=lambda: render(
-                self._metrics, participation.view.samples(), participation.view.storage_properties()
-            ),
-            readiness=participation.waits_for,
-            partial_readiness=participation.waits_for_in_part,
-            stop_readiness=participation.view.stop_waits_for,
-            answered=self._instruments.http_answered,
-            checkpoints=checkpoints,
-            scavenging=ScavengeControl(node_id, self._member, checkpoints),
-            backups=Backups(self.storage, self._member, wall_us),
-            secrets=secrets,
-            controller=lambda: member.controller if (member := self._member()) else None,
             partitions=settings.partitions,
-            hosts=hosts,
-            origins=settings.http.allowed_origins,
-            proxies=Proxies(settings.http.trusted_proxies),
-            callers=None
-            if self.users is None
-            else Callers(
-                self.users,
-                client_secrets,
-                secrets,
-                self._audit,
-                admission.accounts,
-                allows_anonymous=settings.auth.is_optional,
-            ),
-            audit=self._audit,
-            admission=admission,
-            founding_id=participation.view.founding_id,
-            insecure=participation.view.insecure_callers if transition_of(settings) else None,
-            counts_plain=settings.tls.is_optional,
-            retention=lambda: member.retention if (member := self._member()) else None,
             node_id=node_id,
             peers=PeerRequests(
                 participation.view.http_addresses_of_peers, settings.secret, self._dials_with
             ),
-            founding=PartialFounding(
-                self.bootstrap, self.storage.identity, self._log, reconnect=self._reconnect
+            health=Health(
+                metrics_render=lambda: render(
+                    self._metrics, participation.view.samples(), participation.view.storage_properties()
+                ),
+                readiness=participation.waits_for,
+                partial_readiness=participation.waits_for_in_part,
+                stop_readiness=participation.view.stop_waits_for,
+                answered=self._instruments.http_answered,
+                activity=lambda: member.activity if (member := self._member()) else None,
             ),
-            check_old_node=partial(self._formats.check_newcomer, peers=self.links),
-            activity=lambda: member.activity if (member := self._member()) else None,
-            console=ConsoleSite(self._http_addresses, schemes_of(settings.tls))
-            if settings.http.console
-            else None,
+            access=Access(
+                hosts=hosts,
+                origins=settings.http.allowed_origins,
+                proxies=Proxies(settings.http.trusted_proxies),
+                callers=None
+                if self.users is None
+                else Callers(
+                    self.users,
+                    client_secrets,
+                    secrets,
+                    self._audit,
+                    admission.accounts,
+                    allows_anonymous=settings.auth.is_optional,
+                ),
+                audit=self._audit,
+                admission=admission,
+                founding_id=participation.view.founding_id,
+                insecure=participation.view.insecure_callers if transition_of(settings) else None,
+                counts_plain=settings.tls.is_optional,
+                console=ConsoleSite(self._http_addresses, schemes_of(settings.tls))
+                if settings.http.console
+                else None,
+            ),
+            administration=Administration(
+                checkpoints=checkpoints,
+                scavenging=ScavengeControl(node_id, self._member, checkpoints),
+                backups=Backups(self.storage, self._member, wall_us),
+                secrets=secrets,
+                controller=lambda: member.controller if (member := self._member()) else None,
+                retention=lambda: member.retention if (member := self._member()) else None,
+                founding=PartialFounding(
+                    self.bootstrap, self.storage.identity, self._log, reconnect=self._reconnect
+                ),
+                check_old_node=partial(self._formats.check_newcomer, peers=self.links),
+            ),
         )
         app[COMPACT_RETRIES] = settings.http.compact_retries
         app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"

@@ -68,7 +68,7 @@ class Me(TypedDict):
 
 @dataclass
 class NodeRoutes:
-    """The handlers for the caller, the probes and the metrics. `make_app` describes the fields."""
+    """The handlers for the caller, the probes and the metrics. `app.Health` describes the fields."""
 
     callers: Callers | None
     readiness: Callable[[], Sequence[str]]

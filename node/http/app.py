@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field
 from itertools import starmap
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
@@ -84,70 +85,94 @@ class Console(Protocol):
     def origins(self) -> frozenset[str]: ...
 
 
+class Health(NamedTuple):
+    """What the node reports about itself."""
+
+    metrics_render: Callable[[], tuple[bytes, str]]
+    """Returns a body and its content type."""
+    readiness: Callable[[], Sequence[str]]
+    """Returns one sentence for each thing that the node still waits for; none means ready."""
+    partial_readiness: Callable[[], Sequence[str]] = list
+    """The same for serving some partitions."""
+    stop_readiness: Callable[[], Sequence[str]] = list
+    """The same for stopping the node."""
+    answered: Callable[[int], None] = lambda status: None
+    """Is called with the status of each response."""
+    activity: Callable[[], ActivityRecorder | None] = lambda: None
+    """Returns the recent history of the cluster, or None until the node has joined."""
+
+
+@dataclass(frozen=True)
+class Access:
+    """Who may call the node, and from where."""
+
+    hosts: Hosts = field(default_factory=Hosts)
+    """The accepted `Host` names."""
+    origins: Collection[str] = ()
+    """The origins of the web applications that may call."""
+    proxies: Proxies = field(default_factory=Proxies)
+    """The reverse proxies whose forwarding headers count."""
+    console: Console | None = None
+    """Enables `/ui/`, and cross-origin requests from the members' pages."""
+    founding_id: Callable[[], str] = str
+    """Returns the cluster's founding id, or an empty string while this node has none."""
+    callers: Callers | None = None
+    """Authenticates requests. Without it, no credential is required."""
+    admission: Admission | None = None
+    """Authorizes requests, applies per-user limits and fair queueing, and audits deletions."""
+    audit: Audit = field(default_factory=default_audit)
+    insecure: InsecureCallers | None = None
+    """Only in a transitional mode: counts the anonymous requests that `callers` admits."""
+    counts_plain: bool = False
+    """Whether `insecure` also counts the requests without TLS."""
+
+
+class Administration(NamedTuple):
+    """The services behind the operators' routes. A route without its service is left out."""
+
+    checkpoints: Checkpoints | None = None
+    backups: BackupSource | None = None
+    scavenging: ScavengeControl | None = None
+    retention: Callable[[], Retention | None] = lambda: None
+    """Previews changes of the retention policies."""
+    secrets: Sequence[str] = ()
+    """The cluster secrets, one of which signs each change of the membership."""
+    controller: Callable[[], Controller | None] = lambda: None
+    """Applies changes of the membership."""
+    check_old_node: OldNodeCheck | None = None
+    """Decides whether a node of an older release may join."""
+    founding: PartialFounding | None = None
+    """Founds the cluster without some nodes."""
+
+    def routes(self, partitions: int, audit: Audit) -> Iterator[object]:
+        if self.checkpoints is not None:
+            yield CheckpointRoutes(self.checkpoints, audit)
+        if self.backups is not None:
+            yield BackupRoutes(self.backups, self.secrets, partitions, audit)
+        if self.scavenging is not None:
+            yield ScavengeRoutes(self.scavenging, audit)
+        if self.secrets:
+            yield MembershipRoutes(self.secrets, self.controller, audit, self.check_old_node, self.founding)
+
+
 def make_app(
     service: FeedService,
     *,
     limits: Limits,
-    metrics_render: Callable[[], tuple[bytes, str]],
-    readiness: Callable[[], Sequence[str]],
-    partial_readiness: Callable[[], Sequence[str]] = list,
-    stop_readiness: Callable[[], Sequence[str]] = list,
-    answered: Callable[[int], None] = lambda status: None,
-    checkpoints: Checkpoints | None = None,
-    secrets: Sequence[str] = (),
-    controller: Callable[[], Controller | None] = lambda: None,
+    health: Health,
+    access: Access | None = None,
+    administration: Administration | None = None,
     partitions: int = PARTITION_COUNT,
-    hosts: Hosts | None = None,
-    origins: Collection[str] = (),
-    callers: Callers | None = None,
-    audit: Audit | None = None,
-    admission: Admission | None = None,
-    founding_id: Callable[[], str] = str,
-    proxies: Proxies | None = None,
-    insecure: InsecureCallers | None = None,
-    counts_plain: bool = False,
-    retention: Callable[[], Retention | None] = lambda: None,
-    peers: PeerRequests | None = None,
-    scavenging: ScavengeControl | None = None,
-    check_old_node: OldNodeCheck | None = None,
-    backups: BackupSource | None = None,
-    activity: Callable[[], ActivityRecorder | None] = lambda: None,
-    console: Console | None = None,
-    founding: PartialFounding | None = None,
     node_id: str = "node",
+    peers: PeerRequests | None = None,
 ) -> web.Application:
-    """Build the application.
-
-    - `metrics_render` returns a body and its content type.
-    - `readiness` returns one sentence for each thing that the node still waits for; none means ready.
-      `partial_readiness` does so for serving some partitions, and `stop_readiness` for stopping the node.
-    - `answered` is called with the status of each response.
-    - `checkpoints` enables `/v1/checkpoints`, and `backups` enables `/v1/backup`.
-    - `scavenging` enables `/v1/scavenge`.
-    - `controller` applies membership changes signed with one of the cluster `secrets`.
-    - `founding` founds the cluster without some nodes, at a request that is signed in the same way.
-    - `check_old_node` decides whether a node of an older release may join.
-    - `retention` previews changes of the retention policies, with the help of its `peers`.
-    - `node_id` starts the names of the group members that it runs. Its `peers` run the others.
-    - `console` enables `/ui/`, and cross-origin requests from the members' pages.
-    - `activity` returns the recent history of the cluster, or None until the node has joined.
-    - `hosts` are the accepted `Host` names, and `origins` those of the web applications that may call.
-    - `callers` authenticates requests; without it, no credential is required.
-    - `admission` authorizes requests, applies per-user limits and fair queueing, and audits deletions.
-    - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
-    - `proxies` are the reverse proxies whose forwarding headers count.
-    - `insecure` counts the anonymous requests that `callers` admits and, with `counts_plain`, those without
-      TLS. It is set only in a transitional mode.
-    """
-    hosts, proxies = hosts or Hosts(), proxies or Proxies()
-    every_answer = _every_answer(
-        answered, default_error_log(), hosts, origins, proxies, callers, founding_id, console
-    )
-    audit = audit or default_audit()
-    admission = admission or Admission(audit=audit)
-    counting = (
-        [] if insecure is None else [_counting(insecure, callers, console, counts_plain=counts_plain)]
-    )
+    """Build the application. `node_id` starts the names of the group members that it runs. Its `peers` run
+    the other members, and help to preview retention policies."""
+    access, administration = access or Access(), administration or Administration()
+    callers, audit = access.callers, access.audit
+    admission = access.admission or Admission(audit=audit)
+    every_answer = _every_answer(health.answered, default_error_log(), access)
+    counting = [] if access.insecure is None else [_counting(access.insecure, access)]
     app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
     app.on_response_prepare.append(_add_headers)
     subscriptions = Subscriptions(service, partitions, callers, admission)
@@ -168,20 +193,21 @@ def make_app(
         subscriptions,
         GroupRoutes(*shared),
         workers,
-        RetentionRoutes(*shared, audit, retention, peers),
-        ActivityRoutes(activity),
+        RetentionRoutes(*shared, audit, administration.retention, peers),
+        ActivityRoutes(health.activity),
+        *administration.routes(partitions, audit),
+        NodeRoutes(
+            callers,
+            health.readiness,
+            health.partial_readiness,
+            health.stop_readiness,
+            health.metrics_render,
+        ),
     ]
-    if checkpoints is not None:
-        routes.append(CheckpointRoutes(checkpoints, audit))
-    if backups is not None:
-        routes.append(BackupRoutes(backups, secrets, partitions, audit))
-    if scavenging is not None:
-        routes.append(ScavengeRoutes(scavenging, audit))
-    if secrets:
-        routes.append(MembershipRoutes(secrets, controller, audit, check_old_node, founding))
-    routes.append(NodeRoutes(callers, readiness, partial_readiness, stop_readiness, metrics_render))
     handlers = {handler: operation for some in routes for handler, operation in handlers_of(some).items()}
-    api = ApiRoutes(handlers.values(), limits, partitions, proxies, requires_auth=callers is not None)
+    api = ApiRoutes(
+        handlers.values(), limits, partitions, access.proxies, requires_auth=callers is not None
+    )
     app.add_routes(starmap(route_of, (handlers | handlers_of(api)).items()))
     app.router.add_get("/v1/", api.index)
     return app
@@ -201,15 +227,14 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
     add_clock_header(request, response)
 
 
-def _counting(
-    insecure: InsecureCallers, callers: Callers | None, console: Console | None, *, counts_plain: bool
-) -> Middleware:
+def _counting(insecure: InsecureCallers, access: Access) -> Middleware:
     """The middleware of a transitional mode: counts the requests that a stricter mode would reject."""
+    callers, console = access.callers, access.console
 
     @web.middleware
     async def counting(request: web.Request, handler: Handler) -> web.StreamResponse:
         with ExitStack() as calls:
-            if counts_plain and not request.secure:
+            if access.counts_plain and not request.secure:
                 calls.callback(insecure.begin("plain_http", origin_of((request.remote,))))
             is_public = is_preflight(request) or (console is not None and console.serves(request))
             if callers is not None and not is_public and callers.admits_anonymously(request):
@@ -219,39 +244,35 @@ def _counting(
     return counting
 
 
-def _every_answer(
-    answered: Callable[[int], None],
-    error_log: ClientErrorLog,
-    hosts: Hosts,
-    origins: Collection[str],
-    proxies: Proxies,
-    callers: Callers | None,
-    founding_id: Callable[[], str],
-    console: Console | None,
-) -> Middleware:
+async def _guarded(request: web.Request, handler: Handler, access: Access) -> web.StreamResponse:
+    """Run the guards, and then the handler."""
+    headers, forwarded, console = request.headers, access.proxies.forwarded(request), access.console
+    check_host(headers, access.hosts, forwarded)
+    if console is not None and console.serves(request):  # no data, so any site may link to it
+        return console.respond(request, forwarded.prefix)
+    origin = headers.get("Origin")
+    if origin and (origin in access.origins or (console is not None and origin in console.origins())):
+        allow_origin(request)
+        if is_preflight(request):
+            return preflight_response()
+    else:
+        check_origin(headers, forwarded)
+    if access.callers is not None:
+        await access.callers.admit(request)
+    if FOUNDING_HEADER in request.headers:
+        check_founding(request.headers[FOUNDING_HEADER], access.founding_id())
+    check_acceptable(request, _media_types(request))
+    if (operation := operation_of(request)) is not None and operation.is_versioned:
+        check_query(request, operation)
+    return await handler(request)
+
+
+def _every_answer(answered: Callable[[int], None], error_log: ClientErrorLog, access: Access) -> Middleware:
     """The middleware: runs the guards, and turns any exception into an error response."""
 
     async def answer_to(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            headers, forwarded = request.headers, proxies.forwarded(request)
-            check_host(headers, hosts, forwarded)
-            if console is not None and console.serves(request):  # no data, so any site may link to it
-                return console.respond(request, forwarded.prefix)
-            origin = headers.get("Origin")
-            if origin and (origin in origins or (console is not None and origin in console.origins())):
-                allow_origin(request)
-                if is_preflight(request):
-                    return preflight_response()
-            else:
-                check_origin(headers, forwarded)
-            if callers is not None:
-                await callers.admit(request)
-            if FOUNDING_HEADER in request.headers:
-                check_founding(request.headers[FOUNDING_HEADER], founding_id())
-            check_acceptable(request, _media_types(request))
-            if (operation := operation_of(request)) is not None and operation.is_versioned:
-                check_query(request, operation)
-            return await handler(request)
+            return await _guarded(request, handler, access)
         except AllsourceError as error:
             return error_response(request, error)
         except web.HTTPException as error:

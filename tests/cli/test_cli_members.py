@@ -39,7 +39,7 @@ from allsource.cluster.membership.replica_names import node_of
 from allsource.cluster.protocol.requests import ClusterView
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.cluster import Change
 from allsource.node.http.server import HttpServer
 from allsource.node.observe.audit import Audit
@@ -184,11 +184,9 @@ def file(toy: ToyCluster, tmp_path: Path) -> Iterator[Path]:
         app = make_app(
             toy.service,
             limits=Limits(),
-            metrics_render=lambda: (b"", "text/plain"),
-            readiness=list,
-            secrets=["the nodes' own"],
-            controller=lambda: toy,
-            audit=Audit(structlog.wrap_logger(structlog.ReturnLogger())),
+            health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+            access=Access(audit=Audit(structlog.wrap_logger(structlog.ReturnLogger()))),
+            administration=Administration(secrets=["the nodes' own"], controller=lambda: toy),
         )
         server = HttpServer(app, "127.0.0.1", 0)
         await server.start()

@@ -9,7 +9,7 @@ from structlog.typing import EventDict
 
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Health, make_app
 from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
 from tests.toy_service import ToyService
@@ -31,9 +31,7 @@ class RecordingListener:
         app = make_app(
             self.service,
             limits=limits or Limits(),
-            metrics_render=lambda: self.render(),
-            readiness=list,
-            answered=self.told.append,
+            health=Health(metrics_render=lambda: self.render(), readiness=list, answered=self.told.append),
         )
         self.server = HttpServer(app, "127.0.0.1", 0, limits=listener_limits, certificates=certificates)
 

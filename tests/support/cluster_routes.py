@@ -8,7 +8,7 @@ from typing import Any
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.cluster import Change
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import InvalidRequest, MapChanged
@@ -44,9 +44,7 @@ def http_app(controller: Callable[[], ToyController | None], audit: Audit | None
     return make_app(
         ToyService(),
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        secrets=(SECRET,),
-        controller=controller,
-        audit=audit,
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=audit and Access(audit=audit),
+        administration=Administration(secrets=(SECRET,), controller=controller),
     )

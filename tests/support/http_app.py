@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Administration, Health, make_app
 from allsource.node.http.backups import LogPage
 from tests.toy_service import ToyService
 
@@ -51,12 +51,13 @@ def http_app() -> Any:
     return make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        checkpoints=StubCheckpoints(),
-        scavenging=StubScavenging(),
-        backups=StubBackups(),
-        secrets=("the nodes' key",),
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        administration=Administration(
+            checkpoints=StubCheckpoints(),
+            scavenging=StubScavenging(),
+            backups=StubBackups(),
+            secrets=("the nodes' key",),
+        ),
     )
 
 

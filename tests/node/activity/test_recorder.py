@@ -22,7 +22,7 @@ from allsource.config.schema import Limits
 from allsource.node.activity import recorder
 from allsource.node.activity.failovers import FailoverWatch
 from allsource.node.activity.report import ClusterActivity, LeaderChange, NodeChange
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
 from allsource.node.observe.metrics import APPENDS, MARK_MOVES, QUERY
@@ -205,10 +205,12 @@ async def test_traffic_and_lag_need_the_role_ops_or_admin(tmp_path: Path) -> Non
         app = make_app(
             ToyService(),
             limits=Limits(),
-            metrics_render=lambda: (b"", "text/plain"),
-            readiness=list,
-            callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger())),
-            activity=lambda: cluster.members["n1"].activity,
+            health=Health(
+                metrics_render=lambda: (b"", "text/plain"),
+                readiness=list,
+                activity=lambda: cluster.members["n1"].activity,
+            ),
+            access=Access(callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger()))),
         )
         async with TestClient(TestServer(app), headers=bearer(token_of("operator").text)) as http:
             api = await (await http.get("/v1/openapi.json")).json()

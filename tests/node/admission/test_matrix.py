@@ -24,7 +24,7 @@ from allsource.node.admission.authorization import CHECKS, scoped
 from allsource.node.admission.pipeline import Admission
 from allsource.node.admission.users import User, Users
 from allsource.node.admission.watcher import UsersWatcher
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.callers import Callers
 from allsource.node.native.handler import NativeHandler
 from allsource.node.observe.audit import Audit
@@ -145,14 +145,17 @@ def http_app(
     return make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        checkpoints=StubCheckpoints(),
-        scavenging=StubScavenging(),
-        backups=StubBackups(),
-        secrets=(KEY,),
-        callers=Callers(users or watcher(directory), (CLIENT_KEY, ""), (KEY,), audit),
-        admission=admission,
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=Access(
+            callers=Callers(users or watcher(directory), (CLIENT_KEY, ""), (KEY,), audit),
+            admission=admission,
+        ),
+        administration=Administration(
+            checkpoints=StubCheckpoints(),
+            scavenging=StubScavenging(),
+            backups=StubBackups(),
+            secrets=(KEY,),
+        ),
     )
 
 

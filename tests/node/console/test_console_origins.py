@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.config.schema import HttpSettings, Limits, TlsSettings
 from allsource.node.console.site import ConsoleSite, origins_of, schemes_of
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
 from tests.node.users import token_of
@@ -43,10 +43,11 @@ async def http(tmp_path, service):
     app = make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger())),
-        console=ConsoleSite(lambda: MEMBERS, ("http",)),
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=Access(
+            callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger())),
+            console=ConsoleSite(lambda: MEMBERS, ("http",)),
+        ),
     )
     async with TestClient(TestServer(app)) as client:
         yield client

@@ -9,7 +9,7 @@ from yarl import URL
 
 from allsource.config.schema import Limits
 from allsource.node.console.site import STATIC, ConsoleSite, read_files
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.callers import Callers
 from allsource.node.http.proxies import Proxies
 from allsource.node.observe.audit import Audit
@@ -52,10 +52,11 @@ def serve(tmp_path, static, members):
         app = make_app(
             ToyService(),
             limits=Limits(),
-            metrics_render=lambda: (b"", "text/plain"),
-            readiness=list,
-            callers=Callers(watcher(tmp_path), (), (), audit, allows_anonymous=allows_anonymous),
-            **options,
+            health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+            access=Access(
+                callers=Callers(watcher(tmp_path), (), (), audit, allows_anonymous=allows_anonymous),
+                **options,
+            ),
         )
         return TestClient(TestServer(app))
 

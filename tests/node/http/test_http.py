@@ -25,7 +25,7 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
 )
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Health, make_app
 from allsource.node.http.server import HttpServer
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError
@@ -57,8 +57,10 @@ async def http(service: ToyService, missing: list[str]) -> AsyncIterator[TestCli
     app = make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"allsource_up 1\n", "text/plain; version=0.0.4; charset=utf-8"),
-        readiness=lambda: missing,
+        health=Health(
+            metrics_render=lambda: (b"allsource_up 1\n", "text/plain; version=0.0.4; charset=utf-8"),
+            readiness=lambda: missing,
+        ),
     )
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as client:
         yield client
@@ -443,9 +445,7 @@ async def test_the_status_of_each_response_is_reported(service: ToyService) -> N
     app = make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        answered=told.append,
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list, answered=told.append),
     )
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as http:
         await append(http, "s", event())
@@ -459,7 +459,9 @@ async def test_the_status_of_each_response_is_reported(service: ToyService) -> N
 async def test_the_server_listens_stops_and_says_when_a_port_is_taken(service: ToyService) -> None:
     def app() -> aiohttp.web.Application:
         return make_app(
-            service, limits=Limits(), metrics_render=lambda: (b"", "text/plain"), readiness=list
+            service,
+            limits=Limits(),
+            health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
         )
 
     first = HttpServer(app(), "127.0.0.1", 0)

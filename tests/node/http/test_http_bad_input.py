@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from allsource.config.schema import Limits
 from allsource.node.http import rawjson
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Health, make_app
 from allsource.node.http.errors import retry_after_s
 from allsource.node.http.json_bodies import one_stream
 from allsource.storage.model import errors
@@ -36,7 +36,9 @@ def service() -> ToyService:
 
 @pytest.fixture
 async def http(service: ToyService) -> AsyncIterator[Http]:
-    app = make_app(service, limits=SMALL, metrics_render=lambda: (b"", "text/plain"), readiness=list)
+    app = make_app(
+        service, limits=SMALL, health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list)
+    )
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as client:
         yield client
 
@@ -134,7 +136,9 @@ def test_depth_is_counted_outside_strings(value: bytes, is_too_deep: bool) -> No
 
 async def test_json_nested_too_deeply(service: ToyService) -> None:
     limits = Limits(event_bytes_max=2 << 20, append_bytes_max=4 << 20)
-    app = make_app(service, limits=limits, metrics_render=lambda: (b"", "text/plain"), readiness=list)
+    app = make_app(
+        service, limits=limits, health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list)
+    )
     first = first_refused()
     assert 500 < first <= rawjson.DEPTH_MAX + 1000
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as http:

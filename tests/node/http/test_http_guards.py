@@ -9,7 +9,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.guards import Hosts
 from tests.toy_service import ToyService
 
@@ -28,9 +28,8 @@ async def http(service: ToyService) -> AsyncIterator[Http]:
     app = make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        hosts=Hosts(["n1.internal", "Events.Example.org", "*.wide.example"]),
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=Access(hosts=Hosts(["n1.internal", "Events.Example.org", "*.wide.example"])),
     )
     async with TestClient(TestServer(app)) as client:
         yield client

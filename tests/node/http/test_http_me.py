@@ -8,7 +8,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.config.admin_key import signed_headers
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Administration, Health, make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
 from tests.node.users import token_of
@@ -26,10 +26,9 @@ def client(directory, mode):
     app = make_app(
         ToyService(),
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        scavenging=StubScavenging(),
-        callers=None if mode == "off" else callers,
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=Access(callers=None if mode == "off" else callers),
+        administration=Administration(scavenging=StubScavenging()),
     )
     return TestClient(TestServer(app))
 

@@ -12,7 +12,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.callers import Callers
 from allsource.node.observe.audit import Audit
 from tests.config.conftest import MINIMAL
@@ -83,10 +83,10 @@ async def http(tmp_path: Path, service: ToyService) -> AsyncIterator[Http]:
     app = make_app(
         service,
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger())),
-        origins=(APP,),
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=Access(
+            callers=Callers(watcher(tmp_path), (), (), Audit(structlog.get_logger())), origins=(APP,)
+        ),
     )
     async with TestClient(TestServer(app)) as client:
         yield client

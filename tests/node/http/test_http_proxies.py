@@ -12,7 +12,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.config.schema import HttpSettings, Limits
 from allsource.config.values import Networks
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Access, Health, make_app
 from allsource.node.http.guards import Hosts
 from allsource.node.http.proxies import Proxies
 from tests.support.nodes import Nodes, settings_in
@@ -27,10 +27,8 @@ async def serving(*trusted):
     app = make_app(
         ToyService(),
         limits=Limits(),
-        metrics_render=lambda: (b"", "text/plain"),
-        readiness=list,
-        hosts=Hosts(["events.example.org"]),
-        proxies=Proxies(trusted),
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
+        access=Access(hosts=Hosts(["events.example.org"]), proxies=Proxies(trusted)),
     )
     async with TestClient(TestServer(app)) as client:
         yield client

@@ -17,7 +17,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from openapi_spec_validator import validate
 
 from allsource.config.schema import Limits
-from allsource.node.http.app import make_app
+from allsource.node.http.app import Health, make_app
 from allsource.node.http.openapi.document import document
 from allsource.node.http.operations import Operation
 from allsource.node.http.queries import milliseconds
@@ -75,7 +75,9 @@ def test_the_document_has_the_limits_of_its_node() -> None:
 
 async def test_a_node_describes_the_routes_that_it_has() -> None:
     app = make_app(
-        ToyService(), limits=Limits(), metrics_render=lambda: (b"", "text/plain"), readiness=list
+        ToyService(),
+        limits=Limits(),
+        health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list),
     )
     async with TestClient(TestServer(app)) as client:
         index = await (await client.get("/v1")).json()
