@@ -51,7 +51,7 @@ async def read_records(client: Client, partition: int, partitions: int, first: i
             command, state = record_of(event.data, event.metadata)
             is_superseded = command.stream in streams and command.operation != "erase"
             may_cancel = bool(state.deleted_at) or command.operation != "truncate" or command.before == 1
-            if event.version >= first and not is_superseded:
+            if event.version >= first and not (is_superseded or state.errors_only):
                 streams.add(command.stream)
                 records.append(
                     DeletionRecord(

@@ -72,7 +72,7 @@ class MemberFormats:
 
     def archive_refusal(self) -> UpgradeRequired | None:
         """Why this node must not write a record of log format 5 now, or None if it may."""
-        what = f"a stream with more than {RANGES_MAX} separate ranges of erased versions"
+        what = f"erasing a group's stored errors, or more than {RANGES_MAX} separate ranges of a stream"
         return self._refusal(FORMAT_WITH_ARCHIVES, what, "removed")
 
     def ordering_refusal(self) -> UpgradeRequired | None:
@@ -236,6 +236,6 @@ def _too_old(node: str, needed: int) -> str:
     if needed == FORMAT_WITH_LABELS:
         records = "log format 4, and this cluster has stored labels or timers"
     elif needed == FORMAT_WITH_ARCHIVES:
-        records = "log format 5, and this cluster has a stream with many erased ranges"
+        records = "log format 5, and this cluster has erased stored errors or many ranges of a stream"
     advice = f"upgrade allsource on {node} and start it again"
     return f"node {node} runs a version that cannot read {records}; {advice}"

@@ -23,7 +23,7 @@ from allsource.node.http.submission import ServiceRoutes
 from allsource.node.http.subscriptions.feed import FeedService, ServiceFeed
 from allsource.storage.model.errors import HistoryChanged, Unavailable, UpgradeRequired
 from allsource.storage.model.events import Event
-from allsource.storage.model.notices import without_records
+from allsource.storage.model.notices import only_notices, without_records
 from allsource.storage.model.ordering import BackwardMerge
 from allsource.storage.model.subscriptions import (
     Selection,
@@ -172,6 +172,8 @@ class LogRoutes(ServiceRoutes):
             ).events
             if selection.hides_records:
                 events = without_records(events, partition, self.partitions)
+            elif selection.notices:
+                events = only_notices(events)
             merge.add(partition, events, page.next_from)
 
         for step in range(BACKWARD_STEPS):

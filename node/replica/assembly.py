@@ -45,6 +45,7 @@ from allsource.node.requests.routing.wait_queue import WaitQueue
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
+from allsource.node.retention.stored_errors import StoredErrors
 from allsource.storage.interface import IndexesInSteps, Remote, Storage
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.forced import RESTORED, start_history
@@ -176,12 +177,14 @@ def build_member(context: ReplicaContext) -> ServingNode:
     clock = _build_clock_watch(base)
     controller = _build_controller(base, states)
     retention, timers, activity = _build_retention(base), _build_timers(base), _build_activity(base)
+    stored_errors = _build_stored_errors(base)
     polls = (
         disk.poll,
         clock.poll,
         reconciler.poll,
         controller.poll,
         retention.poll,
+        stored_errors.poll,
         timers.poll,
         activity.tick,
         lambda: map_store.poll(pages, driver.replica.commit_index(present.control)),
@@ -199,8 +202,9 @@ def build_member(context: ReplicaContext) -> ServingNode:
         peers=PeerWatch(core, context.network.renew, context.instruments, log),
         poller=Poller(polls, settings.heartbeat_interval_ms / 1000, context.loop),
         scrub=_build_scrub(context, driver),
-        scavenger=_build_scavenger(base, local, retention),
+        scavenger=_build_scavenger(base, local, retention, stored_errors),
         retention=retention,
+        stored_errors=stored_errors,
         timers=timers,
         leadership_log=LeadershipLog(log.info, context.loop.call_later),
         activity=activity,
@@ -294,6 +298,19 @@ def _build_retention(base: _Base) -> Retention:
     )
 
 
+def _build_stored_errors(base: _Base) -> StoredErrors:
+    context, replica = base.context, base.driver.replica
+    return StoredErrors(
+        context.storage,
+        replica,
+        replica.core.groups,
+        base.service.submit,
+        refusal=context.archive_refusal,
+        steady_us=context.clocks.steady,
+        log=context.log,
+    )
+
+
 def _build_timers(base: _Base) -> Timers:
     context, replica = base.context, base.driver.replica
     return Timers(
@@ -336,7 +353,9 @@ def _build_scrub(context: ReplicaContext, driver: Driver) -> Scrub:
     )
 
 
-def _build_scavenger(base: _Base, local: LocalReplicas, retention: Retention) -> Scavenger:
+def _build_scavenger(
+    base: _Base, local: LocalReplicas, retention: Retention, errors: StoredErrors
+) -> Scavenger:
     context = base.context
     return Scavenger(
         context.storage,
@@ -347,6 +366,7 @@ def _build_scavenger(base: _Base, local: LocalReplicas, retention: Retention) ->
         quarantine=base.driver.quarantine,
         refusal=context.deletion_refusal,
         apply_policies=retention.apply_now,
+        remove_errors=errors.remove_now,
         map_version=lambda: base.reconciler.map.version,
         loop=context.loop,
         steady_us=context.clocks.steady,

@@ -33,6 +33,7 @@ from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
 from allsource.node.requests.write.batcher import Batcher
 from allsource.node.retention.service import Retention
+from allsource.node.retention.stored_errors import StoredErrors
 from allsource.storage.model.errors import DiskFull, Unavailable
 
 _LEAVING_STEP_S = 0.005
@@ -66,6 +67,7 @@ class ServingNode:
         poller: Poller,
         scrub: Scrub,
         retention: Retention,
+        stored_errors: StoredErrors,
         timers: Timers,
         scavenger: Scavenger,
         leadership_log: LeadershipLog,
@@ -94,6 +96,7 @@ class ServingNode:
         self._poller = poller
         self.scrub = scrub
         self.retention = retention
+        self.stored_errors = stored_errors
         self.timers = timers
         self.scavenger = scavenger
         self._leadership_log = leadership_log
@@ -141,6 +144,7 @@ class ServingNode:
         self._poller.stop()
         self.scrub.stop()
         self.retention.stop()
+        self.stored_errors.stop()
         self.timers.stop()
         self.scavenger.stop()
         self.controller.stop()

@@ -180,6 +180,7 @@ class Scavenger:
         quarantine: Callable[[int, Corrupt], None],
         refusal: Callable[[], AllsourceError | None],
         apply_policies: Callable[[], Awaitable[None]],
+        remove_errors: Callable[[], Awaitable[None]],
         map_version: Callable[[], int],
         loop: asyncio.AbstractEventLoop,
         steady_us: Callable[[], int],
@@ -187,7 +188,8 @@ class Scavenger:
         log: FilteringBoundLogger,
     ) -> None:
         """`kept` has the number of each replica on disk, in service or not. `refusal` returns why some
-        member cannot read a scavenged log. `apply_policies` runs retention where this node leads."""
+        member cannot read a scavenged log. `apply_policies` runs retention where this node leads, and
+        `remove_errors` erases the stored errors of removed events there."""
         self._storage = storage
         self._replica = replica
         self._kept = kept
@@ -195,7 +197,11 @@ class Scavenger:
         self._submit = submit
         self._quarantine = quarantine
         self._refusal = refusal
-        self._apply_policies = apply_policies
+        self._preparations = {
+            "the retention policies were not applied": apply_policies,
+            "stored errors of consumer groups were not removed": remove_errors,
+        }
+        """The deletions that a request makes first, by the problem if they fail."""
         self._map_version = map_version
         self._loop = loop
         self._steady_us = steady_us
@@ -218,7 +224,7 @@ class Scavenger:
         self._problems: list[str] = []
         """Why the newest finished request is incomplete."""
         self._unapplied: list[str] = []
-        """Why the newest request could not apply the retention policies."""
+        """Why the newest request could not make its own deletions."""
         self._state = "idle"
         self._pending: dict[int, int] = {}
         """By partition, the deletion records whose data is still in the log."""
@@ -245,11 +251,13 @@ class Scavenger:
         """Apply the retention policies, and start a complete scavenge. `report` shows its progress."""
         if (refusal := self._refusal()) is not None:
             raise refusal
-        try:
-            await self._apply_policies()
-            self._unapplied = []
-        except AllsourceError as error:  # what is already deleted can still be removed
-            self._unapplied = [f"the retention policies were not applied: {error.message}"]
+        unapplied = []
+        for problem, prepare in self._preparations.items():
+            try:
+                await prepare()
+            except AllsourceError as error:  # what is already deleted can still be removed
+                unapplied.append(f"{problem}: {error.message}")
+        self._unapplied = unapplied
         async with self._saving:
             if self._stored is None:
                 await self._save(_DurableState(), _Absent())

@@ -1,6 +1,7 @@
 """retention: applies the retention policies to the partitions that this node leads.
 
 Modules
-    policies   reads the policies, and authorizes and stores a change
-    service    the background rounds, what they keep for consumer groups, and the preview of a change
+    policies       reads the policies, and authorizes and stores a change
+    stored_errors  erases the errors that consumer groups have stored about removed events
+    service        the background rounds, what they keep for consumer groups, and the preview of a change
 """

@@ -23,6 +23,7 @@ Modules
     append         decides whether an append is accepted, and with which versions
     deletions      truncating, deleting and erasing: the commands, and their effect on readers
     erasure_archive the erased versions that no longer fit into a deletion record
+    stored_errors  the errors in a group's streams, which go with their events
     notices        `Notice`: a deletion record as a subscriber sees it
     scavenge       rewrites a log without its deleted data
     retention      retention policies, their JSON form and their stream

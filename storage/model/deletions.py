@@ -41,6 +41,7 @@ from allsource.storage.model.labels import Labels
 from allsource.storage.model.log import MarkAt, StreamHead
 from allsource.storage.model.partition import (
     DELETION_MARKS,
+    GROUPS,
     SYSTEM_PREFIX,
     check_stream_id,
     deletions_stream,
@@ -48,6 +49,7 @@ from allsource.storage.model.partition import (
     is_unlisted,
 )
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.stored_errors import without_error
 
 RANGES_MAX = 1000
 """The most ranges of consecutive versions in one command. A state with more archives some."""
@@ -115,6 +117,8 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
     """Those of the `erased` ranges that this record archives."""
     archived_before: int = 0
     """How many versions earlier records have archived. It counts a version again if it is erased again."""
+    errors_only: bool = False
+    """Whether an erased event loses only its error (`stored_errors`), as in the streams of a group."""
 
     @property
     def removals(self) -> Removals:
@@ -172,10 +176,14 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         if not self.blanks(first_version, first_version + chunk.count - 1):
             return chunk
         stored = unpack_chunk(chunk)
-        events = [
-            (event[0], event[1], b"", b"", JSON) if self.blanks(version, version) else event
-            for version, event in enumerate(stored, first_version)
-        ]
+        events = list(stored)
+        for at, (event_id, kind, data, metadata, encoding) in enumerate(stored):
+            if not self.blanks(first_version + at, first_version + at):
+                continue
+            if self.errors_only:
+                events[at] = event_id, kind, without_error(kind, data), metadata, encoding
+            else:
+                events[at] = event_id, kind, b"", b"", JSON
         if events == stored:
             return chunk
         (packed,) = pack_chunks(events, compress=chunk.codec == ZSTD)
@@ -313,8 +321,18 @@ def command_in(chunks: Sequence[Chunk]) -> Deletion:
             raise ValueError("it must delete all versions that it skips")
     except (ValueError, Corrupt) as error:
         raise InvalidRequest(f"invalid deletion request: {error}") from None
-    _deletable(command.stream)
+    if not erases_errors(command):
+        _deletable(command.stream)
     return command
+
+
+def erases_errors(command: Deletion) -> bool:
+    """Whether the command removes stored errors from a group's stream. Its record can archive all of its
+    versions, and so has log format 5: release 0.4 would erase the whole events."""
+    if command.operation != "erase" or not command.stream.startswith(GROUPS) or command.timer_labels:
+        return False
+    check_stream_id(command.stream)
+    return 0 < sum(high - low + 1 for low, high in command.versions) <= RANGES_MAX
 
 
 def applied(command: Deletion, state: DeletionState, version: int) -> DeletionState | InvalidRequest:
@@ -336,7 +354,8 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
     if len(erased) > _STATE_RANGES_MAX:
         return _too_many_ranges(len(erased))
     count = state.archived_before + sum(high - low + 1 for low, high in archived)
-    archives = command.operation == "erase" and len(erased) > RANGES_MAX
+    errors_only = erases_errors(command)
+    archives = errors_only or (command.operation == "erase" and len(erased) > RANGES_MAX)
     return DeletionState(
         first,
         deleted_at,
@@ -344,6 +363,7 @@ def applied(command: Deletion, state: DeletionState, version: int) -> DeletionSt
         erased,
         erasure_archive.chosen(erased) if archives else (),
         count if first <= version else 0,
+        errors_only,
     )
 
 
@@ -476,6 +496,10 @@ class DeletionView:
             state, _ = state_at(self._store, self._partition, stream, self.bound)
             self._states.put(stream, state)
         return state
+
+    def is_removed(self, stream: str, version: int) -> bool:
+        """Whether an event is deleted or erased. Raises `Corrupt`."""
+        return self.state_of(stream).blanks(version, version)
 
 
 class DeletionViews:

@@ -50,6 +50,15 @@ def is_record(event: Event) -> bool:
     return event.stream.startswith(DELETIONS)
 
 
+def only_notices(events: list[Event]) -> list[Event]:
+    """The events without the deletion records that only remove a group's stored errors."""
+    return [
+        event
+        for event in events
+        if not (is_record(event) and record_of(event.data, event.metadata)[1].errors_only)
+    ]
+
+
 def without_records(events: list[Event], partition: int, partition_count: int) -> list[Event]:
     """A partition's events without deletion records and policies, or `events` itself if it has none."""
     if partition >= partition_count:

@@ -98,6 +98,8 @@ class LaterDeletions:
             part = located.part
             if part.stream == self._records and part.chunks:
                 command, state = record_in(entry.chunks(located)[0])
+                if state.errors_only:  # the restored cluster removes them again if their events are gone
+                    continue
                 self.states[command.stream] = state
                 self._archived.setdefault(command.stream, []).extend(state.archived)
                 self.only_truncates &= (

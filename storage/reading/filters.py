@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from allsource.storage.model.deletions import record_in
 from allsource.storage.model.entry import Entry, LocatedPart, Part
-from allsource.storage.model.partition import DELETIONS
+from allsource.storage.model.partition import DELETIONS, GROUPS
 from allsource.storage.model.prefixes import Prefix
 
 
@@ -49,13 +49,13 @@ class Filter:
 
 
 def subject_of(entry: Entry, located: LocatedPart, prefix: Prefix = "") -> str:
-    """The stream that a deletion record concerns, if it has the prefix. Empty for any other part. Raises
-    `Corrupt`."""
+    """The stream that a deletion record concerns, if it has the prefix. Empty for any other part, and for
+    the removal of a group's stored errors. Raises `Corrupt`."""
     part = located.part
     if not part.chunks or not part.stream.startswith(DELETIONS):
         return ""
     stream = record_in(entry.chunk(part.chunks[0], located.at))[0].stream
-    return stream if stream.startswith(prefix) else ""
+    return stream if stream.startswith(prefix) and not stream.startswith(GROUPS) else ""
 
 
 EVERYTHING = Filter()

@@ -28,7 +28,7 @@ from allsource.storage.model.pages import (
     StreamPage,
     TagPage,
 )
-from allsource.storage.model.partition import POLICY_STREAM, SYSTEM_PREFIX
+from allsource.storage.model.partition import GROUPS, POLICY_STREAM, SYSTEM_PREFIX
 from allsource.storage.model.prefixes import Prefix
 from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
@@ -184,7 +184,9 @@ class LogReader:
         deletions = self.deletions.at(partition, bound)
         state = INTACT if deletions is None else deletions.state_of(stream)
         first, limit = max(request.from_version, 1), min(request.limit, self._limits.read_events_max)
-        is_cacheable = state is INTACT and request.forward and not (request.types or request.not_types)
+        # A deletion in another stream can change a group's links (`served_links`).
+        is_fixed = state is INTACT and (deletions is None or not stream.startswith(GROUPS))
+        is_cacheable = is_fixed and request.forward and not (request.types or request.not_types)
         if is_cacheable and (cached := self._rereads.exactly(stream, first, min(limit, last + 1 - first))):
             next_from = first + limit if first + limit <= last else 0
             return new_tuple(StreamPage, (*info, next_from, True, cached.slices, 0, 1, None, cached.labels))

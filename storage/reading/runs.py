@@ -22,10 +22,12 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
 from allsource.storage.model.entry import ChunkHead, Entry, LabelledPart, LocatedPart, Part, is_filler
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.groups import PARKED
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.pages import ChunkSlice
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.partition import GROUPS, tag_of
+from allsource.storage.model.stored_errors import served_links
 from allsource.storage.reading.entries import RecentEntries
 from allsource.storage.reading.filters import EVERYTHING, Filter
 
@@ -328,6 +330,8 @@ class PageBuilder:
         chunk = entry.chunk(head, at)
         if self._deletions is not None:
             chunk = self.state_of(part.stream).blanked(chunk, part.first_version + first)
+            if part.stream.startswith(GROUPS) and PARKED in part.types:
+                chunk = served_links(chunk, self._deletions.is_removed)
         first_number = part.first_tag_number
         fields = (
             part.stream,

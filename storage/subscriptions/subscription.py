@@ -45,7 +45,7 @@ from allsource.storage.model.history import (
     founding_of,
     lineage_in,
 )
-from allsource.storage.model.notices import without_records
+from allsource.storage.model.notices import only_notices, without_records
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import (
     Cursor,
@@ -453,6 +453,8 @@ class Subscription:
         if span.next == span.first:
             return [span]
         pieces = span.split_at_deleted(source, self._selection) if self.separates_deleted else [span]
+        if self._selection.notices:
+            return [piece._replace(events=only_notices(piece.events)) for piece in pieces]
         if not self._selection.hides_records:
             return pieces
         count = self._partition_count

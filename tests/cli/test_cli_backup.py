@@ -19,13 +19,15 @@ from allsource.cli.app import run
 from allsource.cli.backup import copying
 from allsource.cli.backup.archive import id_after
 from allsource.cli.backup.manifest import BACKUPS, UNFINISHED
+from allsource.cli.transfer.records import read_records
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.node import backups
 from allsource.storage.files.directory import RESTORING
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt, InvalidRequest, Unavailable, WrongExpectedVersion
-from allsource.storage.model.groups import mark_of_group
+from allsource.storage.model.groups import PARKED, mark_of_group, parked_stream
+from allsource.storage.model.partition import partition_of
 from allsource.storage.model.times import rfc3339
 from allsource.testing.node import MemoryNode
 from tests.support.backups import Site, events_of, logs_in, restore_write_by_write
@@ -522,6 +524,21 @@ async def test_a_restore_to_an_earlier_point_repeats_archived_erasures(site):
     await site.backup(full=True)
     site.command("backup", "prune", site.dest, "--yes")
     assert await site.restored("--until", moment, "--undelete") == expected
+
+
+async def test_the_removal_of_a_stored_error_is_neither_restored_as_a_deletion_nor_exported(site):
+    links = parked_stream("g", partition_of("s", PARTITIONS), PARTITIONS)
+    await site.fill(2, "s")
+    link = {"position": 1, "stream": "s", "version": 1, "type": "T", "attempts": 1, "error": "pin 1111"}
+    await site.client.append(links, NewEvent.json(PARKED, link))
+    await site.client.erase("s", [1])
+    await site.fill(1, "s")
+    before, moment = await events_of(site.client), await now_in(site)
+    await site.nodes.running["n1"].parts.participation.member.stored_errors.remove_now()
+    await site.backup()
+    assert await site.restored("--until", moment) == before
+    found = await read_records(site.client, partition_of("s", PARTITIONS), PARTITIONS)
+    assert ([record.stream for record in found.records], found.version) == (["s"], 2)
 
 
 async def test_until_warns_of_pruned_marks(site):

@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from hashlib import sha256
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -40,6 +41,11 @@ SUBSCRIBERS = {
     "several": {"prefix": ("log-1", "order-", "order-eu-")},
     "ordered": {"ordered": True},
 }
+
+
+def quotation_of(data: bytes) -> str:
+    """What a handler's error says of an event's data. A member cannot recognize it as a quotation."""
+    return sha256(data).hexdigest()[:16]
 
 
 class Member(NamedTuple):
@@ -126,7 +132,7 @@ class Group:
         events = [event for event in events if not event.stream.startswith("$")]
         self.reached |= {key_of(event): (event.partition, event.position) for event in events}
         if self.failing & {event.stream for event in events}:
-            raise RuntimeError("the handler fails on this stream")
+            raise RuntimeError(f"the handler fails on {quotation_of(events[0].data) * (len(events) == 1)}")
         if self.has_table:
             with self.database:
                 rows = [(key_of(event), event.partition, event.position) for event in events]

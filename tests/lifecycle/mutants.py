@@ -31,6 +31,13 @@ MUTANTS = {
         "start_member('mailer', 'payments'); widen_filter('mailer')",
         "mailer has not handled",
     ),
+    "stored-errors-stay": Mutant(
+        "node.retention.stored_errors.StoredErrors.remove_now",
+        AsyncMock(),
+        "start_member('mailer', 'logs'); start_member('totals', 'logs'); break_handler('mailer', 'log-1');"
+        " break_handler('totals', 'log-2'); delete('log-1', False); scavenge(); erase('log-2', 0)",
+        "still quotes",
+    ),
     "retention-deletes-parked-events": Mutant(
         "node.retention.service._Parked.follow",
         lambda self, bound: iter(()),

@@ -18,6 +18,7 @@ from tests.lifecycle.conditions import conditions_are_true
 from tests.lifecycle.labels import labels_are_found, no_file_holds_removed_labels
 from tests.lifecycle.model import Stored
 from tests.lifecycle.ordering import causes_come_first, ordered_scan_is_true
+from tests.lifecycle.stored_errors import errors_go_with_their_events, no_file_holds_removed_errors
 from tests.lifecycle.timers import final_states_hold, no_file_holds_removed_timers, timers_fire_when_due
 from tests.lifecycle.world import NotYet, Violation, World, expect, require
 
@@ -28,6 +29,7 @@ async def check(world: World) -> None:
     async def group_holds(group: Group) -> None:
         for clause in (errors_are_true, effects_happen_once, events_are_handled, status_is_true):
             await clause(world, group)
+        await errors_go_with_their_events(world, group)
 
     async def all_hold() -> None:
         await timers_fire_when_due(world)
@@ -141,6 +143,7 @@ def no_file_holds_removed_data(world: World, files: Mapping[Path, bytes], remove
         require(any(map(holders, kept)), f"{live} is gone from every file, or the search does not work")
     world.seen["removed event searched for"] += len(removed)
     no_file_holds_removed_labels(world, files, removed)
+    no_file_holds_removed_errors(world, files, removed)
     no_file_holds_removed_timers(world, files)
 
 

@@ -18,13 +18,14 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.log import LOG
 from allsource.client.consuming.options import BatchContext, Context, Handle, Options, ReplayContext
-from allsource.client.consuming.parking import CRASHED, ERROR_CHARACTERS_MAX, Parking
+from allsource.client.consuming.parking import ERROR_CHARACTERS_MAX, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.errors import HandlerFailed, PartitionLost
 from allsource.storage.model.errors import EventsDeleted
 from allsource.storage.model.events import Event
 from allsource.storage.model.printable import pluralize
+from allsource.storage.model.stored_errors import CRASHED, HELD_UP
 
 AHEAD = 8
 """For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
@@ -133,7 +134,7 @@ class Attempts:
                     return False
                 free = []
             if self._parking.holds_up(event):
-                await self._park(event, "an earlier event of its stream is parked", 0)
+                await self._park(event, HELD_UP, 0)
             else:
                 free.append(event)
         return not free or await self._handle_free(free)
@@ -330,8 +331,9 @@ async def redact(text: str, *events: Event) -> str:
 def without_data(text: str, *events: Event) -> str:
     """The start of `text`, with a placeholder for each quotation of the events' data, metadata or labels.
 
-    Errors often quote their event, and a group's streams cannot be erased. Quotations are found by
-    comparing text, so short values and values that the handler has transformed stay.
+    Errors often quote their event, and users who may not read it can see them. Quotations are found by
+    comparing text, so short values and values that the handler has transformed stay until the event is
+    removed (`storage.model.stored_errors`).
     """
     text = text[: ERROR_CHARACTERS_MAX + QUOTED_MIN]
     pieces = set(_pieces_of(text))

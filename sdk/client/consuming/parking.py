@@ -34,13 +34,11 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
 from allsource.storage.model.partition import DELETIONS
 from allsource.storage.model.prefixes import Prefix
+from allsource.storage.model.stored_errors import CRASHED, LOST
 from allsource.storage.subscriptions.group_records import links_that_count
 from allsource.storage.subscriptions.subscription import OnDeleted
 
 ERROR_CHARACTERS_MAX = 1000
-CRASHED = "members crashed while they handled it"
-"""Part of the error of an event that was parked for crashes. A link cannot have a key for that, because
-release 0.2 rejects unknown keys."""
 STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
 REWRITE_LINKS_MAX = 1000
@@ -148,9 +146,7 @@ class Parking:
         page = await persist(partial(self._read, stream, position), self._given_up)
         remaining = [(event.version, event.type) for event in page.events if event.position == position]
         version, kind = remaining[0] if remaining else (0, "")
-        await self._park(
-            stream, position, version, kind, "parked before a restore, which lost the error", 0
-        )
+        await self._park(stream, position, version, kind, LOST, 0)
 
     async def _park(
         self, stream: str, position: int, version: int, kind: str, reason: str, attempts: int

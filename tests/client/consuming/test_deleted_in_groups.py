@@ -9,6 +9,7 @@ import pytest
 from allsource import Backoff, EventsDeleted, HandlerFailed, NewEvent, Notice, SqliteTable
 from allsource.client.consuming.attempts import PLACEHOLDER, without_data
 from allsource.storage.model.events import BINARY, JSON, Event
+from allsource.storage.model.partition import deletions_stream
 from allsource.testing.node import MemoryNode
 
 pytestmark = pytest.mark.long
@@ -111,6 +112,39 @@ async def test_a_notice_does_not_overtake_the_events_of_its_stream(client):
     async with running(handle):
         await caught_up(client)
     assert seen == [1, 2, ("erase", "a")]
+
+
+async def test_a_group_works_on_after_its_stored_error_is_removed_and_gets_no_notice_of_that(client):
+    await client.append("a", NewEvent.json("E", {"pin": 4711}))
+    group, seen = client.group("g"), []
+
+    async def handle(event, context):
+        if notice := Notice.of(event):
+            seen.append(notice.stream)
+        elif event.stream == "a" and not event.erased:
+            raise ValueError(event.json())
+        else:
+            seen.append(event.version)
+
+    async def error_is_erased():
+        return (await client.stream_info(deletions_stream(0, 1))).current_version == 2
+
+    async def is_replayed():
+        return not await group.parked()
+
+    options = {"poison": "park", "retry": ONCE, "notices": True}
+    async with running(client.consumer("g", **options)(handle)):
+        await caught_up(client)
+    assert "4711" in (await group.parked())[0].error
+    await client.erase("a")
+    assert "4711" not in (await group.parked())[0].error
+    await until(error_is_erased)
+    await fill(client, "b", 1)
+    async with running(client.consumer("g", **options)(handle)):
+        await caught_up(client)
+        await group.replay()
+        await until(is_replayed)
+    assert seen == ["a", 1, 1]
 
 
 @pytest.mark.parametrize("then", ["replay", "append"])

@@ -1,0 +1,245 @@
+"""Erases the stored errors of consumer groups whose events are gone (`storage.model.stored_errors`).
+
+An error can be stored before or after its event is removed, so a partition's leader checks both ways: each
+new error of the partition, and after a deletion all errors about its events. Links are in the partition of
+their events, and come from the local log. Failures can be in any partition, and come from linearizable
+reads, so one of the two checks sees both records.
+
+Nothing is stored about the progress. A node checks everything once after it has started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.protocol.requests import (
+    AppendResult,
+    ListStreams,
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    StreamPage,
+    StreamsPage,
+)
+from allsource.cluster.shell.replica import Replica
+from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.requests.internal import SubmitSystem, call, gather_all
+from allsource.storage.model.append import deletion_request
+from allsource.storage.model.deletions import RANGES_MAX, Deletion, DeletionView, merged
+from allsource.storage.model.errors import AllsourceError, Unavailable
+from allsource.storage.model.events import new_event_id
+from allsource.storage.model.groups import PARKED, failures_stream, group_owning
+from allsource.storage.model.log import StreamHead
+from allsource.storage.model.partition import GROUPS, SYSTEM_PREFIX, deletions_stream
+from allsource.storage.model.retention_sizes import RetentionLog
+from allsource.storage.model.stored_errors import StoredError, error_in
+
+PAUSE_US = 2_000_000
+"""The shortest pause between two rounds. After a long round, the pause is `_PAUSE_FACTOR` times as long."""
+IDLE_PAUSE_US = 15_000_000
+"""The pause while this node's store has no deletions. A failure may concern another node's partition."""
+_PAUSE_FACTOR = 9
+_SLICE_US = 2_000
+_PAGE = 200
+
+
+class StoredErrors:
+    """The removal of stored errors on one node."""
+
+    def __init__(
+        self,
+        storage: RetentionLog,
+        replica: Replica,
+        hosted: Mapping[int, object],
+        submit: SubmitSystem,
+        *,
+        refusal: Callable[[], AllsourceError | None],
+        steady_us: Callable[[], int],
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`hosted` is a live view of the Raft groups on this node. `refusal` returns why log format 5 is
+        not allowed now."""
+        self._storage = storage
+        self._replica = replica
+        self._hosted = hosted
+        self._submit = submit
+        self._refusal = refusal
+        self._steady_us = steady_us
+        self._log = log
+        self._failures = LogBackoff(steady_us)
+        self._lock = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        self._ended_us, self._took_us, self._slice_ends_us = steady_us(), 0, 0
+        self._commits: dict[int, int] = {}
+        """By partition, the commit index at its last check."""
+        self._versions: dict[str, int] = {}
+        """By stream, the last version that was checked."""
+        self._due_partitions: set[int] = set()
+        """The partitions whose deletions the failures of all groups must be checked against."""
+        self._due_streams: set[str] = set()
+        """The streams that have new failures."""
+
+    def poll(self) -> None:
+        """Start a round if one is due."""
+        pause_us = PAUSE_US if self._storage.has_deletions else IDLE_PAUSE_US
+        is_due = self._steady_us() >= self._ended_us + max(pause_us, _PAUSE_FACTOR * self._took_us)
+        if is_due and (self._task is None or self._task.done()):
+            self._task = asyncio.get_running_loop().create_task(self._in_background(), name="stored errors")
+
+    def stop(self) -> None:
+        """Abandon the background round."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def remove_now(self) -> None:
+        """Run a round for the partitions that this node leads, and wait for the commits."""
+        async with self._lock:
+            await self._check_partitions()
+            await self._check_failures()
+
+    async def _in_background(self) -> None:
+        began_us = self._steady_us()
+        try:
+            await self.remove_now()
+            self._took_us = self._steady_us() - began_us
+        except Unavailable:  # other parts of the node report that
+            pass
+        except AllsourceError as error:
+            if self._failures.holds():
+                self._log.warning("the removal of stored errors is postponed", reason=error.message)
+        except Exception:
+            self._log.exception("the removal of stored errors failed")
+        self._ended_us = self._steady_us()
+
+    # -- the local log
+
+    async def _check_partitions(self) -> None:
+        for partition in range(self._storage.partition_count):
+            if partition not in self._hosted or not self._replica.is_leader(partition):
+                continue
+            group, bound = self._hosted[partition], self._replica.commit_index(partition)
+            if self._commits.get(partition) != bound:
+                await self._check_partition(partition, group, bound)
+                self._commits[partition] = bound
+
+    async def _check_partition(self, partition: int, group: object, bound: int) -> None:
+        store, checked = self._storage, {}
+        records = deletions_stream(partition, store.partition_count)
+        newest = store.head(partition, records) if store.has_deletions else None
+        has_deleted = newest is not None and newest.version != self._versions.get(records)
+        if newest is not None and newest.index <= bound:
+            checked[records] = newest.version
+        if has_deleted:
+            self._due_partitions.add(partition)
+        view = DeletionView(store, partition, bound)
+        for stream, head in self._group_streams(partition):
+            known = self._versions.get(stream, 0)
+            if _has_failures(stream):
+                self._due_streams.update([stream] if head.version > known else [])
+            elif newest is not None:
+                outdated: list[int] = []
+                for versions in self._outdated_links(partition, stream, 0 if has_deleted else known, view):
+                    outdated += versions
+                    await self._pause(partition, group)
+                await self._erase(stream, outdated)
+            if head.index <= bound:
+                checked[stream] = head.version
+            await self._pause(partition, group)
+        self._versions.update(checked)
+
+    def _group_streams(self, partition: int) -> Iterator[tuple[str, StreamHead]]:
+        """The streams below those of the groups."""
+        after = ""
+        while page := self._storage.streams(partition, prefix=GROUPS, after=after, limit=_PAGE):
+            yield from (each for each in page if "/" in each[0].removeprefix(GROUPS))
+            after = page[-1][0]
+
+    def _outdated_links(
+        self, partition: int, stream: str, after: int, view: DeletionView
+    ) -> Iterator[list[int]]:
+        """For each part after this version, the versions of the links whose errors must go."""
+        store = self._storage
+        while pieces := store.slices(partition, stream, after + 1, forward=True, slices_max=_PAGE):
+            for piece in pieces:
+                if piece.index > view.bound:
+                    return
+                (entry,) = store.entries_at(partition, [piece.index])
+                located = entry.located_parts()[piece.part]
+                yield [
+                    link.version
+                    for link in (entry.events_of(located) if PARKED in located.part.types else ())
+                    if (stored := error_in(link.type, link.data))
+                    and view.is_removed(stored.stream, stored.version)
+                    and not view.is_removed(stream, link.version)
+                ]
+                after = located.part.last_version
+
+    async def _pause(self, partition: int, group: object) -> None:
+        """Let other tasks run now and then. Raises `Unavailable` if the replica is gone."""
+        if self._steady_us() >= self._slice_ends_us:
+            await asyncio.sleep(0)
+            self._slice_ends_us = self._steady_us() + _SLICE_US
+        if self._hosted.get(partition) is not group:
+            raise Unavailable("this node gave up a replica while it checked stored errors; try again")
+
+    # -- failures
+
+    async def _check_failures(self) -> None:
+        streams = set(self._due_streams)
+        if self._due_partitions:
+            streams.update(*await gather_all(map(self._listed, range(self._storage.partition_count))))
+        for stream in sorted(streams):
+            is_gone: dict[tuple[int, int], bool] = {}  # a member that keeps failing repeats its event
+            outdated = []
+            async for version, stored in self._errors_of(stream):
+                if stream in self._due_streams or stored.partition in self._due_partitions:
+                    place = stored.partition, stored.position
+                    if place not in is_gone:
+                        is_gone[place] = await self._is_gone(stored)
+                    outdated += [version] * is_gone[place]
+            await self._erase(stream, outdated)
+        self._due_partitions.clear()
+        self._due_streams.clear()
+
+    async def _listed(self, partition: int) -> list[str]:
+        """A partition's streams of failures, including those of deleted groups."""
+        streams, request = [], ListStreams(partition, GROUPS, limit=_PAGE)
+        while True:
+            page = await call(self._submit, request, StreamsPage)
+            streams += [info.stream for info in page.streams if _has_failures(info.stream)]
+            if not page.next_after:
+                return streams
+            request = request._replace(after=page.next_after)
+
+    async def _errors_of(self, stream: str) -> AsyncIterator[tuple[int, StoredError]]:
+        version = 1
+        while version:
+            page = await call(self._submit, ReadStream(stream, version, _PAGE), StreamPage)
+            for event in page.events():
+                if stored := error_in(event.type, event.data):
+                    yield event.version, stored
+            version = page.next_from
+
+    async def _is_gone(self, stored: StoredError) -> bool:
+        if stored.partition >= self._storage.partition_count or stored.stream.startswith(SYSTEM_PREFIX):
+            return False
+        page = await call(self._submit, ReadPartition(stored.partition, stored.position, 1), PartitionPage)
+        for event in page.events():
+            if event.position == stored.position:
+                return event.erased
+        return page.deleted > 0
+
+    async def _erase(self, stream: str, versions: list[int]) -> None:
+        for start in range(0, len(versions), RANGES_MAX):
+            if (refusal := self._refusal()) is not None:  # a leader of 0.4 would not know to refuse
+                raise refusal
+            ranges = merged((version, version) for version in versions[start : start + RANGES_MAX])
+            command, partitions = Deletion("erase", stream, versions=ranges), self._storage.partition_count
+            await call(self._submit, deletion_request(command, new_event_id(), partitions), AppendResult)
+
+
+def _has_failures(stream: str) -> bool:
+    return stream == failures_stream(group_owning(stream))

@@ -1,0 +1,78 @@
+"""The errors that consumer groups store, which may quote the event on which a handler failed.
+
+Such an error goes when its event is erased or deleted. The record around it stays, because members of every
+release must be able to read it. An erasure in a group's stream therefore removes only errors
+(`DeletionState.errors_only`), and the node submits it (`node.retention.stored_errors`).
+
+A link to a parked event is in that event's partition, so readers omit its error without waiting for that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.chunks import ZSTD, Chunk, pack_chunks, unpack_chunk
+from allsource.storage.model.groups import FAILED, PARKED
+
+CRASHED = "members crashed while they handled it"
+"""Part of the error of an event that was parked for crashes. A link cannot have a key for that, because
+release 0.2 rejects unknown keys."""
+HELD_UP = "an earlier event of its stream is parked"
+LOST = "parked before a restore, which lost the error"
+REMOVED = "the error was removed, because its event was erased or deleted"
+_REMOVED_CRASH = f"{CRASHED}; {REMOVED}"
+_WITHOUT_QUOTATIONS = frozenset(("", HELD_UP, LOST, REMOVED, _REMOVED_CRASH))
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+
+
+class StoredError(msgspec.Struct, frozen=True):
+    """An error, and the event that caused it."""
+
+    error: str
+    stream: str
+    position: _Number
+    version: _Number = 0
+    """Only a link has it."""
+    partition: _Number = 0
+    """Only a failure has it."""
+
+
+_decode = msgspec.json.Decoder(StoredError).decode
+
+
+def error_in(event_type: str, data: bytes) -> StoredError | None:
+    """The error in an event of a group's stream, if it may quote an event."""
+    if event_type not in (PARKED, FAILED):
+        return None
+    try:
+        stored = _decode(data)
+    except (ValueError, RecursionError, msgspec.MsgspecError):  # any consumer of the group may append
+        return None
+    has_event = stored.position and stored.stream and (stored.version or event_type == FAILED)
+    return stored if has_event and stored.error not in _WITHOUT_QUOTATIONS else None
+
+
+def without_error(event_type: str, data: bytes) -> bytes:
+    """The data of an event in a group's stream, with a fixed text in place of its error."""
+    stored = error_in(event_type, data)
+    if stored is None:
+        return data
+    record = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+    return msgspec.json.encode({**record, "error": _REMOVED_CRASH if CRASHED in stored.error else REMOVED})
+
+
+def served_links(chunk: Chunk, is_removed: Callable[[str, int], bool]) -> Chunk:
+    """A chunk of a group's stream, without the errors of the parked events whose stream and version
+    `is_removed` accepts. Raises `Corrupt`."""
+    stored = unpack_chunk(chunk)
+    events = list(stored)
+    for at, (event_id, event_type, data, metadata, encoding) in enumerate(stored):
+        link = error_in(event_type, data) if event_type == PARKED else None
+        if link is not None and is_removed(link.stream, link.version):
+            events[at] = event_id, event_type, without_error(event_type, data), metadata, encoding
+    return chunk if events == stored else pack_chunks(events, compress=chunk.codec == ZSTD)[0]

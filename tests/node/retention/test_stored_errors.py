@@ -1,0 +1,142 @@
+"""A consumer group's stored error goes with the event that it quotes."""
+
+import asyncio
+
+import pytest
+
+from allsource.cluster.protocol.requests import ReadStream
+from allsource.node.retention import stored_errors
+from allsource.storage.model.append import AppendRequest, append_part, deletion_request, policy_request
+from allsource.storage.model.deletions import Deletion, deletion, erasure, truncation
+from allsource.storage.model.errors import AllsourceError, InvalidRequest, UpgradeRequired
+from allsource.storage.model.events import NewEvent, new_event_id
+from allsource.storage.model.groups import FAILED, PARKED, REPLAYED, failures_stream, parked_stream
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.retention import RetentionPolicy
+from allsource.storage.model.scavenge import Scavenge
+from allsource.storage.model.stored_errors import CRASHED, REMOVED
+from tests.node.members import DEADLINE_S, Cluster, streams_in
+
+PARTITIONS = 8
+FAILURES = failures_stream("g")
+P = (partition_of(FAILURES, PARTITIONS) + 1) % PARTITIONS
+(STREAM,), LINKS = streams_in(P, 1, prefix="m"), parked_stream("g", P, PARTITIONS)
+REMOVALS = {
+    "erase": lambda: deletion_request(erasure(STREAM, [1]), new_event_id(), PARTITIONS),
+    "truncate": lambda: deletion_request(truncation(STREAM, 2), new_event_id(), PARTITIONS),
+    "retention": lambda: policy_request((RetentionPolicy("m", max_count=1),), new_event_id(), 0),
+}
+
+
+async def ask(cluster, request):
+    answer = await cluster.ask("n1", request)
+    assert not isinstance(answer, AllsourceError), answer
+    return answer
+
+
+async def append(cluster, stream, kind, *values):
+    events = [NewEvent.json(kind, value) for value in values]
+    await ask(cluster, AppendRequest((append_part(stream, events, "any"),)))
+
+
+def link(version, error):
+    facts = {"position": version, "stream": STREAM, "version": version}
+    return {**facts, "type": "T", "attempts": 1, "error": error}
+
+
+def failure(position, error):
+    return {"partition": P, "position": position, "stream": STREAM, "error": error, "generation": 1}
+
+
+async def store_errors(cluster):
+    await append(cluster, LINKS, PARKED, link(1, "pin 1111"), link(2, "pin 2222"))
+    await append(cluster, FAILURES, FAILED, failure(1, "pin 1111"), failure(2, "pin 2222"))
+
+
+async def records(cluster, stream):
+    return [event.json() for event in (await ask(cluster, ReadStream(stream))).events()]
+
+
+async def remove_now(cluster):
+    for member in cluster.members.values():
+        await member.retention.apply_now()
+    for member in cluster.members.values():
+        await member.stored_errors.remove_now()
+
+
+def scavenged_logs(cluster):
+    """The bytes of all logs, after each leader has scavenged its own."""
+    content = b""
+    for member in cluster.members.values():
+        storage = member.stored_errors._storage
+        for partition in member.replica.core.groups.keys() & range(PARTITIONS):
+            bound = member.replica.commit_index(partition)
+            member.driver.save_commits()
+            list(Scavenge(storage, partition, bound, 0).steps())
+            for entry in storage.entries(partition, 1, bound, 1 << 30):
+                content += b"".join(e.data for part in entry.located_parts() for e in entry.events_of(part))
+    return content
+
+
+@pytest.mark.parametrize("is_stored_later", [False, True])
+@pytest.mark.parametrize("removal", REMOVALS)
+async def test_only_the_errors_of_removed_events_go(removal, is_stored_later):
+    async with Cluster(3, replication_factor=1) as cluster:
+        await append(cluster, STREAM, "T", 1, 2)
+        if not is_stored_later:
+            await store_errors(cluster)
+        await remove_now(cluster)
+        await ask(cluster, REMOVALS[removal]())
+        await remove_now(cluster)
+        if is_stored_later:
+            await store_errors(cluster)
+            await remove_now(cluster)
+        assert await records(cluster, LINKS) == [link(1, REMOVED), link(2, "pin 2222")]
+        assert await records(cluster, FAILURES) == [failure(1, REMOVED), failure(2, "pin 2222")]
+        logs = scavenged_logs(cluster)
+        assert (logs.count(b"pin 1111"), logs.count(b"pin 2222")) == (0, 2)
+
+
+async def test_the_errors_go_in_the_background(monkeypatch):
+    for name in ("PAUSE_US", "IDLE_PAUSE_US"):
+        monkeypatch.setattr(stored_errors, name, 20_000)
+    async with Cluster(3) as cluster, asyncio.timeout(DEADLINE_S):
+        await append(cluster, STREAM, "T", 1, 2)
+        await store_errors(cluster)
+        await ask(cluster, deletion_request(deletion(STREAM), new_event_id(), PARTITIONS))
+        while await records(cluster, FAILURES) != [failure(1, REMOVED), failure(2, REMOVED)]:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_a_link_is_served_without_its_error_while_an_old_member_prevents_the_removal(monkeypatch):
+    async with Cluster(1) as cluster:
+        sweeper = cluster.members["n1"].stored_errors
+        monkeypatch.setattr(sweeper, "_refusal", lambda: UpgradeRequired("too old", nodes=["n2"]))
+        await append(cluster, STREAM, "T", 1, 2)
+        await store_errors(cluster)
+        for _ in range(3):  # the page is cached
+            assert await records(cluster, LINKS) == [link(1, "pin 1111"), link(2, "pin 2222")]
+        await ask(cluster, REMOVALS["erase"]())
+        assert await records(cluster, LINKS) == [link(1, REMOVED), link(2, "pin 2222")]
+        with pytest.raises(UpgradeRequired):
+            await sweeper.remove_now()
+        monkeypatch.undo()
+        await sweeper.remove_now()
+        assert b"pin 1111" not in scavenged_logs(cluster)
+
+
+async def test_other_records_and_the_sign_of_a_crash_stay():
+    async with Cluster(1) as cluster:
+        await append(cluster, STREAM, "T", 1)
+        await append(cluster, LINKS, PARKED, [], {"error": 1}, link(1, f"pin 1111: {CRASHED}"))
+        await append(cluster, LINKS, REPLAYED, link(1, "kept"))
+        await ask(cluster, REMOVALS["erase"]())
+        everything = Deletion("erase", LINKS, versions=((1, 4),))
+        await ask(cluster, deletion_request(everything, new_event_id(), PARTITIONS))
+        await remove_now(cluster)
+        *malformed, crash, replayed = await records(cluster, LINKS)
+        assert (malformed, replayed) == ([[], {"error": 1}], link(1, "kept"))
+        assert (CRASHED in crash["error"], "pin" in crash["error"]) == (True, False)
+        for command in (Deletion("erase", LINKS), Deletion("truncate", LINKS, before=2)):
+            request = deletion_request(command, new_event_id(), PARTITIONS)
+            assert isinstance(await cluster.ask("n1", request), InvalidRequest)
