@@ -427,7 +427,9 @@ class Subscription:
         trusted = self.trusts_cursor
         try:
             while True:
-                await self._has_capacity.wait()
+                if not self._has_capacity.is_set():
+                    await self._has_capacity.wait()
+                    waits = False  # events may have been appended and erased meanwhile
                 span = await self._span(source, first, self._page, waits=waits, trusted=trusted)
                 trusted = False
                 first, waits = span.next, span.reaches_the_end
@@ -481,7 +483,10 @@ class Subscription:
                 self.trouble = error
             else:
                 self.trouble = None
-                return span
+                if not (failures and waits and span.events) or self._selection.ordered:
+                    return span
+                waits = False  # a long poll's replica may lack an erasure from during the outage
+                continue
             failures += 1
             await asyncio.sleep(backoff_s(failures, _BACKOFF_S, _BACKOFF_MAX_S, random.random()))
 

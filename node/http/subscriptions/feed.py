@@ -7,9 +7,10 @@ not fit is discarded, and read again when there is space.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from time import monotonic
 from typing import Protocol
 
 from allsource.cluster.protocol.requests import PageRead, Result
@@ -26,6 +27,8 @@ from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.submission import size_of
 from allsource.node.requests.context import RequestSource
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
+from allsource.storage.model.events import Event
+from allsource.storage.model.notices import is_record
 from allsource.storage.model.subscriptions import EventSource, Selection, Span
 
 WAIT_MS = 30_000
@@ -75,6 +78,7 @@ class ServiceFeed(ClusterFeed):
         self._service = service
         self._context = context
         self._user_admission = user_admission
+        self._selection = selection
         self._prefix = selection.prefix
         self._is_ordered = selection.ordered
         self.prefetch_bytes = max(AHEAD_BYTES, partitions * _ORDERED_BYTES) if selection.ordered else None
@@ -86,6 +90,8 @@ class ServiceFeed(ClusterFeed):
         """The sizes of the pages that were read but not yet sent."""
         self._held = 0
         """The sum of those sizes."""
+        self._read_at: dict[_Place, float] = {}
+        """When the pages were read that are not yet sent completely, by the place that follows each."""
         self._turn = asyncio.Lock()
         self._sent = asyncio.Event()
 
@@ -113,9 +119,12 @@ class ServiceFeed(ClusterFeed):
     ) -> Span:
         asked = read_of(source, first, selection, limit, waits=waits, history=history)
         ask = partial(self._ask, timeout_ms=WAIT_MS, place=(source, first) if self._is_charged else None)
+        began = monotonic()
         try:
             page = await fetch(ask, asked)
             if page is None:
+                # No long poll, because its replica may lack an erasure from the time of waiting.
+                asked = read_of(source, first, selection, limit, waits=False, history=history)
                 async with self._turn:  # many sources may have events: read one page at a time
                     while page is None:
                         await self._wait_for_capacity()
@@ -123,15 +132,50 @@ class ServiceFeed(ClusterFeed):
         except NotFound as missing:
             return span_of_missing(missing, first)
         assert isinstance(page, Page)
+        read_at = monotonic() if asked.waits else began
         size = sum([piece.chunk.raw_size for piece in page.slices])
-        return span_of(page, await self._context.work(size, page.events), first, selection)
+        span = span_of(page, await self._context.work(size, page.events), first, selection)
+        if self._is_charged and span.events:
+            self._read_at.setdefault((source, span.next), read_at)
+        return span
 
     def sent(self, ends: Mapping[int, int]) -> None:
         """Release the memory of the pages that start before the `ends` of a delivery."""
         self._sent_before.update(ends)
         for place in [place for place in self._sizes if self._is_sent(place)]:
             self._hold(place, 0)
+        for source, following in list(self._read_at):
+            if following <= self._sent_before.get(source.partition, 0):
+                del self._read_at[source, following]
         self._sent.set()
+
+    async def are_current(self, events: Sequence[Event], asked_at: float) -> bool:
+        """Whether buffered events may answer a request that arrived at the monotonic time `asked_at`. Those
+        that were read earlier are read again, because they may have been erased or deleted since."""
+        sources = {source.partition: source for (source, _), at in self._read_at.items() if at < asked_at}
+        earlier: dict[EventSource, list[Event]] = {}
+        for event in events if sources else ():
+            if event.partition in sources and not is_record(event):
+                earlier.setdefault(sources[event.partition], []).append(event)
+        for source, some in earlier.items():
+            try:
+                if not await self._still_has(source, some):
+                    return False
+            except AllsourceError:  # the subscription's own read meets the error too, and handles it
+                return False
+        return True
+
+    async def _still_has(self, source: EventSource, events: list[Event]) -> bool:
+        first, last = source.number_of(events[0]), source.number_of(events[-1])
+        selection, ask = self._selection._replace(ordered=False), partial(self._ask, timeout_ms=FIND_MS)
+        missing = {(event.position, event.id, event.erased) for event in events}
+        while missing and 0 < first <= last:
+            page = await fetch(ask, read_of(source, first, selection, len(missing), waits=False))
+            assert isinstance(page, Page)
+            stored = await self._context.work(size_of(page), page.events)
+            missing -= {(event.position, event.id, event.erased) for event in stored}
+            first = page.next_from
+        return not missing
 
     def _is_sent(self, place: _Place) -> bool:
         source, first = place
@@ -146,6 +190,7 @@ class ServiceFeed(ClusterFeed):
         """Release all buffered pages, and end the long polls."""
         for place in list(self._sizes):
             self._hold(place, 0)
+        self._read_at.clear()
         self.closing = True
         self._service.on_drain(self)
         self.closing = False

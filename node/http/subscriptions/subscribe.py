@@ -233,7 +233,7 @@ async def _send_all(
                 feed.forget()
                 events.resume()
             continue
-        if not await _send_events(transport, events, delivery, context):
+        if not await _send_events(transport, events, feed, delivery, context):
             del delivery  # free the memory: the client may grant nothing for hours
             await events.pause()
             feed.forget()
@@ -265,9 +265,14 @@ async def _next_delivery(events: Subscription) -> Delivery | None:
 
 
 async def _send_events(
-    transport: SubscriptionTransport, events: Subscription, delivery: Delivery, context: ConnectionContext
+    transport: SubscriptionTransport,
+    events: Subscription,
+    feed: ServiceFeed,
+    delivery: Delivery,
+    context: ConnectionContext,
 ) -> bool:
-    """Send the delivery's events. Returns False if the client gave no credit for `UNWANTED_S`."""
+    """Send the delivery's events. Returns False if the rest must be read again: the client gave no credit
+    for `UNWANTED_S`, or gave it after one of them was erased or deleted."""
     at = 0
     while at < len(delivery.events):
         try:
@@ -276,6 +281,8 @@ async def _send_events(
         except TimeoutError:
             return False
         some = delivery.events[at : at + min(granted, PAGE_EVENTS)]
+        if transport.granted_at and not await feed.are_current(some, transport.granted_at):
+            return False
         batch = [(event, _cursor_after(events, event)) for event in some]
         await transport.send_events(
             await context.work(_effort(some), partial(transport.text_of, batch)), len(some)

@@ -15,6 +15,7 @@ import json
 import sys
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
+from time import monotonic
 from typing import Any, Protocol
 
 from aiohttp import WSMsgType, web
@@ -46,6 +47,9 @@ EventsWithCursors = Sequence[tuple[Event, str]]
 class SubscriptionTransport(Protocol):
     """Delivers a subscription. Sending raises `ConnectionError` or `TimeoutError` if the client stops
     reading."""
+
+    granted_at: float
+    """The monotonic time at which the client last asked for more events; 0 if it never has."""
 
     @property
     def response(self) -> web.StreamResponse: ...
@@ -108,6 +112,8 @@ class Reader:
 class ServerSentEvents:
     """Server-Sent Events."""
 
+    granted_at = 0.0
+
     def __init__(self) -> None:
         self.response = web.StreamResponse(
             headers={"Content-Type": EVENT_STREAM, "Cache-Control": "no-store", "X-Accel-Buffering": "no"}
@@ -155,6 +161,7 @@ class WebSocket:
             max_msg_size=MESSAGE_BYTES_MAX, compress=False, timeout=UNREAD_S, heartbeat=HEARTBEAT_S
         )
         self._left = grant
+        self.granted_at = 0.0
         self._more = asyncio.Event()
         self._receiver: asyncio.Task[None] | None = None
 
@@ -206,6 +213,7 @@ class WebSocket:
                 break
             if self._left is not None:
                 self._left = min(self._left + more, GRANT_MAX)
+                self.granted_at = monotonic()
             self._more.set()
         self._more.set()
 

@@ -269,6 +269,26 @@ async def test_a_websocket_gets_only_as_many_events_as_it_has_credit(http: aioht
         assert await messages(socket, 6) == [3, 4, 5, 6, 7, 8]
 
 
+@pytest.mark.parametrize("query", ["stream={t}s", "tag=t", "prefix={t}", "ordered=true"])
+async def test_credit_that_follows_an_erasure_does_not_bring_the_data(
+    node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    monkeypatch.setattr(module, "UNWANTED_S", 600)
+    await append(http, "{t}s", 1)
+    await append(http, "{t}gone", 0)
+    await append(http, "{t}s", 2, 3, 4, 5, 6)
+    async with node.client() as client:
+        await client.delete("{t}gone")  # it divides the page into several deliveries
+        async with http.ws_connect(f"/v1/subscribe?{query}&grant=1") as socket:
+            assert await messages(socket, 1) == [1]
+            await client.erase("{t}s", [3])
+            await socket.send_json({"grant": 2})
+            assert await messages(socket, 2) == [2, None]
+            await client.truncate("{t}s", before=5)
+            await socket.send_json({"grant": 2})
+            assert await messages(socket, 2) == [5, 6]
+
+
 async def test_events_that_wait_for_credit_leave_memory_for_others(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:

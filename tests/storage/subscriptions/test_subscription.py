@@ -8,7 +8,14 @@ from datetime import UTC, datetime
 
 import pytest
 
-from allsource.storage.model.errors import AllsourceError, Corrupt, HistoryChanged, NoOwner, NotFound
+from allsource.storage.model.errors import (
+    AllsourceError,
+    Corrupt,
+    HistoryChanged,
+    NoOwner,
+    NotFound,
+    Unavailable,
+)
 from allsource.storage.model.events import Event
 from allsource.storage.model.history import FOUNDED, Fork, current_history
 from allsource.storage.model.subscriptions import EventSource, Selection, Span, write_cursor
@@ -197,6 +204,28 @@ async def test_a_subscription_reads_before_it_long_polls_even_after_a_pause() ->
             await events.pause()
             assert not events.is_caught_up
             events.resume()
+
+
+@pytest.mark.parametrize("delay", ["backpressure", "outage"])
+async def test_events_from_the_time_of_a_delay_do_not_come_from_a_long_poll(delay: str) -> None:
+    """Any replica serves a long poll, including one that lacks the newest erasure."""
+    errors = [Unavailable("no node is reachable")] * (delay == "outage")
+
+    class Erased(Log):
+        async def follow(self, source, first, selection, limit, *, waits, history):
+            if waits and errors:
+                raise errors.pop()
+            span = await super().follow(source, first, selection, limit, waits=waits, history=history)
+            return span if waits else span._replace(events=[e._replace(data=b"") for e in span.events])
+
+    log = Erased()
+    log.append(0, 1)
+    limit = 1 if delay == "backpressure" else None
+    async with Subscription(log, Selection(), prefetch_bytes=limit) as events, asyncio.timeout(60):
+        await until(lambda: log.asked)
+        log.append(0, 1)
+        spans = [(await events.next_span())[1] for _ in range(2)]
+    assert [event.data for span in spans for event in span.events] == [b"", b""]
 
 
 async def test_a_permanent_error_is_raised() -> None:
