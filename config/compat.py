@@ -111,7 +111,8 @@ MODULES: dict[str, str] = {
     "cluster.protocol.quick": "cluster.protocol.fast_decode",
     "cluster.registry": "cluster.membership.registry",
     "cluster.replica": "cluster.shell.replica",
-    "cluster.requests": "cluster.protocol.requests storage.model.answers storage.model.append",
+    "cluster.requests": "cluster.protocol.requests storage.model.answers storage.model.append"
+    " storage.model.decision storage.model.append_results",
     "cluster.router": "cluster.membership.router",
     "cluster.server": "cluster.transport.server cluster.transport.server_connection",
     "cluster.session": "cluster.protocol.session cluster.protocol.node_session",

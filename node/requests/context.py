@@ -28,8 +28,8 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     Result,
 )
-from allsource.storage.model.append import settles as _settles
 from allsource.storage.model.append_fields import NAME_BYTES, NO_OPTIONS, held_bytes, options_of
+from allsource.storage.model.append_results import settles as _settles
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (

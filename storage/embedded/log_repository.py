@@ -43,17 +43,9 @@ from allsource.storage.model.answers import (
     PartitionStats,
     StreamInfo,
 )
-from allsource.storage.model.append import (
-    AppendRequest,
-    DuplicateIds,
-    ExpectationFailed,
-    compressed,
-    decide,
-    may_change_timers,
-    result_of,
-    result_of_retry,
-)
+from allsource.storage.model.append import AppendRequest, compressed, may_change_timers
 from allsource.storage.model.append_fields import wire_bytes
+from allsource.storage.model.append_results import result_of, result_of_retry
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.chunks import (
     CHUNK_EVENTS_MAX,
@@ -63,6 +55,7 @@ from allsource.storage.model.chunks import (
     pack_chunks,
 )
 from allsource.storage.model.conditions import Unfinished
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.deletions import (
     head_of,
     state_at,

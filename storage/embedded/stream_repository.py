@@ -486,7 +486,7 @@ class EventStreamRepository(ABC):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        """Apply the outcome of `model.append.decide` for a validated request."""
+        """Apply the outcome of `model.decision.decide` for a validated request."""
 
     # -- timers
 

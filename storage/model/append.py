@@ -1,32 +1,6 @@
-"""Decides whether an append is accepted, and assigns its versions. Every backend and API uses this code.
+"""The request to append, and the checks that it is well formed. They do not depend on what is stored.
 
-The order of the checks is part of the contract (RULES.md rule 27):
-
-1. *Is it well formed?* `partition_of_append` checks the streams, and `check_append` everything else. They
-   raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
-2. *Is it a retry?* Each part is identified by its first event id. A retry gets the original result, even if
-   its expected version is long out of date. Its marks are ignored, because they moved with the original.
-   The same ids with other events or labels are a conflict (`result_of_retry`). Once all events of an
-   append have been deleted for the deduplication window, its ids count as unused. An append of marks alone
-   has no event ids: it is a retry if every mark already has exactly the requested value.
-3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
-   number, then the checks and the condition must hold (`conditions`), then each stream must be at its
-   expected version. The first failure rejects the whole append.
-4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
-   appears more than once, its parts apply in sequence.
-
-`timed_append` then decides what the append does to timers.
-
-A deletion is an append to a deletion stream (`deletions`). Its step 3 concerns the stream that it removes
-events from.
-
-`decide` checks 2 and 3 against a `DecisionLog`, whose contents the caller defines. A partition's leader
-includes uncommitted entries, and an embedded repository unsynced ones (both with `reading.log_view`).
-PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases
-the entry that decided the outcome can still be lost, so the decision names that entry
-(`DuplicateIds.place`, `ExpectationFailed.index`) and the caller responds once it is safe.
-
-The writer of the log assigns positions, because it knows where the log ends.
+`decision` has the order of all checks, and makes those that need the log.
 
 This module is pure and runs for every append: measure before and after a change.
 """
@@ -34,14 +8,11 @@ This module is pure and runs for every append: measure before and after a change
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
-from dataclasses import dataclass
-from hashlib import blake2b
 from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 
 from allsource.config import compat
-from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import NUMBER_MAX, describe_value
 from allsource.storage.model.batches import rows_of
 from allsource.storage.model.chunks import (
@@ -53,59 +24,32 @@ from allsource.storage.model.chunks import (
     check_in_steps,
     compress_chunks,
     pack_chunks,
-    same_content,
-    unpack_chunks,
 )
-from allsource.storage.model.conditions import Matched, Unfinished, check_condition
+from allsource.storage.model.conditions import check_condition
 from allsource.storage.model.deletions import (
     TYPES,
     Deletion,
-    DeletionState,
-    applied,
     command_in,
-    record_marks,
-    record_of,
 )
 from allsource.storage.model.entry import (
-    Append,
-    LabelledPart,
     Mark,
-    NewAppend,
-    Part,
-    Place,
-    StoredAppend,
-    chunk_heads,
-    with_content,
 )
 from allsource.storage.model.errors import (
-    AllsourceError,
-    ConditionFailed,
-    EventIdConflict,
     InvalidRequest,
-    MarkRefused,
-    NotFound,
-    Rejected,
-    StreamDeleted,
     TooLarge,
-    WrongExpectedTag,
-    WrongExpectedVersion,
 )
 from allsource.storage.model.events import JSON, SAME_ID, Events, too_many_events
-from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
-from allsource.storage.model.labels import Condition, Labels, Match
-from allsource.storage.model.log import MarkAt
+from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
+from allsource.storage.model.labels import Condition, Labels
 from allsource.storage.model.packing import PARTITION_MAX, Natural, new_tuple
 from allsource.storage.model.part_labels import (
     check_labels,
     check_labels_in_steps,
     check_not_erased,
     label_bytes,
-    may_have_had,
-    repeats_labels,
 )
 from allsource.storage.model.partition import (
     DELETIONS,
-    DOT_SEGMENTS,
     POLICY_STREAM,
     SYSTEM_PREFIX,
     check_name,
@@ -117,7 +61,6 @@ from allsource.storage.model.partition import (
     tag_of,
 )
 from allsource.storage.model.retention import Policies, policies_in, policy_chunks
-from allsource.storage.model.timer_records import TimerLog
 from allsource.storage.model.timers import (
     TIMERS_MAX,
     CancelTimer,
@@ -128,15 +71,11 @@ from allsource.storage.model.timers import (
     check_timers,
 )
 
-SKIPPED_TYPE = "$Skipped"
-"""See `skipped_versions`."""
 MARKS_MAX = 1024
 """Marks that one append may move."""
 STREAMS_MAX = 1024
 """The maximum number of streams in one append. It must stay within 4096, the array limit of a small frame
 (`codec`), so that a node can forward any append that it accepts."""
-_PART_OVERHEAD = 64
-"""Approximate size of a part's header or of a mark, without its names."""
 
 _OptionalNatural = Natural | None
 _OptionalCondition = Condition | None
@@ -238,46 +177,6 @@ class AppendLimits(Protocol):
 
     @property
     def event_bytes_max(self) -> int: ...
-
-
-class DecisionLog(TimerLog, Protocol):
-    """The view of one partition's log that `decide` needs."""
-
-    def place_of_append(self, first_event_id: bytes) -> Place | None:
-        """Locate the append that has a part starting with this event, or return None."""
-        ...
-
-    def has_expired(self, place: Place) -> bool:
-        """Whether all events of the append at `place` were deleted before the deduplication window."""
-        ...
-
-    def head(self, stream: str) -> tuple[int, int]:
-        """`(version, log index of the last append or deletion)`, or zeros if the stream never existed. The
-        version is negated while the stream is deleted (`DeletionState.head_version`)."""
-        ...
-
-    def deletion(self, stream: str) -> DeletionState:
-        """The effect of the stream's deletions so far."""
-        ...
-
-    def tag(self, tag: str) -> tuple[int, int]:
-        """`(newest number, log index of the last append)`, or zeros if the tag has no events."""
-        ...
-
-    def mark(self, name: str) -> MarkAt | None:
-        """The mark, None if it was never set."""
-        ...
-
-    def history(self) -> int:
-        """The id of the history in which the log continues (`model.history`)."""
-        ...
-
-    def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
-        """The tag's first event above the number `after` that matches the query, or None."""
-        ...
-
-
-# -- 1. is it well formed?
 
 
 def append_part(
@@ -593,427 +492,3 @@ def too_many_marks(actual: int) -> TooLarge:
 def too_many_bytes(limit: int, actual: int) -> TooLarge:
     """The error for an append that is larger than `append_bytes_max`."""
     return TooLarge(f"an append has at most {limit} bytes; split it", limit=limit, actual=actual)
-
-
-# -- 2. and 3. is it a retry, and are the expectations met?
-
-
-@dataclass(slots=True, frozen=True)
-class DuplicateIds:
-    """Some of these event ids are in the log already; the oldest append that has one is at `place`."""
-
-    place: Place
-
-
-@dataclass(slots=True, frozen=True)
-class ExpectationFailed:
-    """An expectation is not met. The caller may report `error` once it is sure that the entry at `index`,
-    which caused the rejection, cannot be lost, and that no other leader has appended to this log."""
-
-    error: Rejected
-    index: int
-
-
-def decide(
-    request: AppendRequest,
-    checked: Sequence[CheckedEvents],
-    log: DecisionLog,
-    may_skip: bool = False,
-    checked_to: int = 0,
-) -> NewAppend | DuplicateIds | ExpectationFailed | Unfinished:
-    """Return the append with its versions, or the reason not to write it. `checked` is the result of
-    `check_append`. `may_skip`: the caller writes the `skipped_versions` of a deletion. `checked_to` is
-    that of an earlier decision which was `Unfinished`."""
-    if (known := _earliest_known(checked, log)) is not None:
-        return DuplicateIds(known)
-    has_guards = (
-        request.marks or request.expected_tag != ANY or request.checks or request.condition is not None
-    )
-    if has_guards and (settled := _decide_guards(request, log, checked_to)) is not None:
-        return settled
-    decided: list[Part] = []
-    data: list[bytes] = []
-    numbers: dict[str, int] = {}
-    versions: dict[str, int] = {}
-    several = len(request.parts) > 1
-    for stream, expected, chunks in request.parts:
-        if stream.startswith(DELETIONS):
-            return _decide_deletion(stream, chunks, log, may_skip)
-        count, first_id, types = checked[len(decided)]
-        version, index = log.head(stream)
-        if several:
-            version = versions.get(stream, version)
-            versions[stream] = abs(version) + count
-        if version < 0:  # the stream is deleted; reopening it continues after its old version
-            if (refused := _decide_reopening(stream, expected, log)) is not None:
-                return ExpectationFailed(refused, index)
-            version, expected = -version, ANY
-        if expected != ANY and not is_met(expected, version):
-            return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), version), index)
-        first_number = 0
-        if "{" in stream and (tag := tag_of(stream)):
-            first_number = (numbers.get(tag) or log.tag(tag)[0]) + 1
-            numbers[tag] = first_number + count - 1
-        decided.append(Part(stream, version + 1, count, first_id, first_number, types, chunk_heads(chunks)))
-        for _, _, _, packed in chunks:
-            data.append(packed)
-    if request.labels:
-        decided = [with_content(p, p.chunks, own) for p, own in zip(decided, request.labels, strict=True)]
-    return NewAppend(Append(tuple(decided), request.marks), tuple(data))
-
-
-def _earliest_known(checked: Sequence[CheckedEvents], log: DecisionLog) -> Place | None:
-    """The earliest append within the deduplication window that has the first id of one of the parts."""
-    known: Place | None = None
-    expired: Place | None = None
-    for _, first_id, _ in checked:
-        place = log.place_of_append(first_id)
-        if place is not None and place != expired and (known is None or place < known):
-            if log.has_expired(place):
-                expired = place
-            else:
-                known = place
-    return known
-
-
-def _decide_guards(
-    request: AppendRequest, log: DecisionLog, checked_to: int
-) -> DuplicateIds | ExpectationFailed | Unfinished | None:
-    """The reason not to write that lies outside the append's own streams, if there is one."""
-    if request.marks and (settled := _decide_marks(request, log)) is not None:
-        return settled
-    if request.expected_tag != ANY:
-        tag = tag_of(request.parts[0].stream)
-        number, index = log.tag(tag)
-        if number != request.expected_tag:
-            return ExpectationFailed(WrongExpectedTag(tag, request.expected_tag, number), index)
-    if request.checks and (failed := _decide_checks(request.checks, log)) is not None:
-        return failed
-    return None if request.condition is None else _decide_condition(request, log, checked_to)
-
-
-def _decide_reopening(
-    stream: str, expected: int, log: DecisionLog
-) -> StreamDeleted | WrongExpectedVersion | None:
-    if log.deletion(stream).forever:
-        return StreamDeleted(stream)
-    return None if is_met(expected, 0) else WrongExpectedVersion(stream, show_expected(expected), 0)
-
-
-def _decide_checks(checks: Sequence[StreamCheck], log: DecisionLog) -> ExpectationFailed | None:
-    """A check fails as an append with its expected version would."""
-    for stream, expected in checks:
-        version, index = log.head(stream)
-        if version < 0 and log.deletion(stream).forever:
-            return ExpectationFailed(StreamDeleted(stream), index)
-        actual = max(version, 0)
-        if not is_met(expected, actual):
-            return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), actual), index)
-    return None
-
-
-def _decide_condition(
-    request: AppendRequest, log: DecisionLog, checked_to: int
-) -> ExpectationFailed | Unfinished | None:
-    """None if the condition holds."""
-    condition, tag = request.condition, tag_of(request.parts[0].stream)
-    assert condition is not None
-    after = condition.after
-    last, index = log.tag(tag)
-    named = request.condition_history
-    if after and named is not None and named != (history := log.history()):
-        return ExpectationFailed(ConditionFailed(tag, after, last_number=last, history=history), index)
-    if after > last:  # the writer has read events that this log does not have
-        return ExpectationFailed(ConditionFailed(tag, after, last_number=last), index)
-    found = None if after == last else log.first_match(tag, condition.query, max(after, checked_to))
-    if isinstance(found, Matched):
-        return ExpectationFailed(ConditionFailed(tag, after, found.number), found.index)
-    return found
-
-
-def _decide_deletion(
-    records: str, chunks: Sequence[Chunk], log: DecisionLog, may_skip: bool
-) -> NewAppend | ExpectationFailed:
-    """Return the record to append to the deletion stream `records`, or the reason not to."""
-    command = command_in(chunks)
-    stream, expected = command.stream, command.expected
-    version, index = log.head(stream)
-    if not is_met(expected, max(version, 0)):
-        return ExpectationFailed(
-            WrongExpectedVersion(stream, show_expected(expected), max(version, 0)), index
-        )
-    if command.skip_to and not may_skip:
-        return ExpectationFailed(InvalidRequest("only an import into a cluster can skip versions"), index)
-    if command.skip_to > abs(version) and log.deletion(stream).forever:
-        return ExpectationFailed(StreamDeleted(stream), index)
-    if version == 0 and (not command.skip_to or stream[:1] == SYSTEM_PREFIX or stream in DOT_SEGMENTS):
-        return ExpectationFailed(
-            NotFound(f"no stream {stream!r}: nothing was removed", stream=stream), index
-        )
-    state = applied(command, log.deletion(stream), abs(version))
-    if isinstance(state, InvalidRequest):
-        return ExpectationFailed(state, index)
-    return deletion_record(records, chunks, command, state, log)
-
-
-def deletion_record(
-    records: str, chunks: Sequence[Chunk], command: Deletion, state: DeletionState, log: DecisionLog
-) -> NewAppend:
-    """The record of an accepted deletion that leaves its stream in this state."""
-    event_id, event_type, _, _, _ = unpack_chunks(chunks)[0]
-    data = command.as_recorded().encode()
-    stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
-    number = log.head(records)[0] + 1
-    part = Part(records, number, 1, event_id, 0, (event_type,), chunk_heads(stored))
-    marks = record_marks(command.stream, number, state, log.mark)
-    return NewAppend(Append((part,), marks), (stored[0].data,))
-
-
-def skipped_versions(request: AppendRequest, log: DecisionLog) -> list[NewAppend]:
-    """The appends that must precede an accepted deletion, in its entry, if it skips versions.
-
-    They are what scavenging leaves of deleted events: a hollow part at the stream's first version, and one
-    at its last. So a skip takes at most two positions, and the nodes of 0.3 can replicate it.
-    """
-    command = deletion_in(request)
-    if command is None:
-        return []
-    stream, version = command.stream, abs(log.head(command.stream)[0])
-    event_id, tag = unpack_chunks(request.parts[0].chunks)[0][0], tag_of(stream)
-    appends: list[NewAppend] = []
-    for skipped in sorted({1, command.skip_to}):
-        if version < skipped <= command.skip_to:
-            first_id = blake2b(event_id + b"%d" % skipped, digest_size=16).digest()
-            number = log.tag(tag)[0] + len(appends) + 1 if tag else 0
-            part = Part(stream, skipped, 1, first_id, number, (SKIPPED_TYPE,), ())
-            appends.append(NewAppend(Append((part,)), ()))
-    return appends
-
-
-def _decide_marks(request: AppendRequest, log: DecisionLog) -> DuplicateIds | ExpectationFailed | None:
-    """None if every mark may be moved."""
-    stored = [log.mark(mark.name) for mark in request.marks]
-    if not request.parts and all(
-        before is not None and before[:2] == mark[1:]
-        for before, mark in zip(stored, request.marks, strict=True)
-    ):
-        return DuplicateIds(
-            max(Place(before.index, before.ordinal) for before in stored if before is not None)
-        )
-    for before, (name, position, generation) in zip(stored, request.marks, strict=True):
-        if before is not None and not moves(before, position, generation):
-            return ExpectationFailed(MarkRefused(name, before.position, before.generation), before.index)
-    return None
-
-
-def moves(before: MarkAt, position: int, generation: int) -> bool:
-    """Whether an existing mark can move to this value: never backward, and never by an older generation."""
-    return generation > before.generation or (
-        generation == before.generation and position > before.position
-    )
-
-
-def size_in_record(new: NewAppend) -> int:
-    """Approximate bytes that an append adds to a record: its chunks and its headers, which can be
-    larger."""
-    parts, marks, data = new.append.parts, new.append.marks, new.data
-    size = _PART_OVERHEAD * (len(parts) + len(marks))
-    for chunk in data:
-        size += len(chunk)
-    for part in parts:
-        size += len(part.stream)
-        for type_ in part.types:
-            size += len(type_)
-        if type(part) is LabelledPart:
-            size += label_bytes([part.labels]) + 2 * len(part.labels)
-    for mark in marks:
-        size += len(mark.name)
-    if marks:
-        for record in new.append.timers:
-            size += len(record.mark) + len(record.content)
-    return size
-
-
-# -- results
-
-
-def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
-    """The result of a stored append. It lists each stream once, in order of first appearance."""
-    position, parts = stored.first_position, stored.parts
-    if len(parts) == 1:  # the common case
-        part = parts[0]
-        count, number = part.count, part.first_tag_number
-        streams: tuple[AppendedStream, ...] = (
-            new_tuple(AppendedStream, (part.stream, part.first_version, part.first_version + count - 1)),
-        )
-        number += count - 1 if number else 0
-    else:
-        count = sum([part.count for part in parts])
-        streams, number = _streams_of(parts), _last_tag_number(parts, count)
-    last = position + count - 1
-    result = new_tuple(
-        AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, number)
-    )
-    result.timestamp_us = stored.timestamp_us
-    return result
-
-
-def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
-    by_stream: dict[str, AppendedStream] = {}
-    for part in parts:
-        before = by_stream.get(part.stream)
-        first = part.first_version if before is None else before.first_version
-        by_stream[part.stream] = AppendedStream(part.stream, first, part.last_version)
-    return tuple(by_stream.values())
-
-
-def _last_tag_number(parts: Sequence[Part], count: int) -> int:
-    """`AppendResult.tag_number` of an append of `count` events."""
-    if not parts or not parts[0].first_tag_number or len({tag_of(part.stream) for part in parts}) > 1:
-        return 0
-    return min([part.first_tag_number for part in parts]) + count - 1
-
-
-def result_of_retry(
-    request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
-) -> AppendResult | EventIdConflict:
-    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
-    may lack its first events or all of them.
-
-    A retry gets the original result. It must have exactly the same events and labels; the order of its
-    streams, labels and marks does not matter. Deleted and erased events are compared by what is left of
-    them: no digest of their data is kept, because the data could be guessed from it. Raises `Corrupt` if
-    the stored data is corrupt.
-    """
-    if not request.parts:
-        marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
-        return result_of(marks, duplicate=True)
-    parts = request.parts
-    before = _by_stream([part.stream for part in stored.parts], content)
-    wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
-    kept = sum([chunk.count for chunks in content for chunk in chunks])
-    is_intact = kept == sum([part.count for part in stored.parts])
-    labels: Sequence[Sequence[str]] = request.labels or [() for _ in parts]
-    counts = [sum([chunk.count for chunk in part.chunks]) for part in parts]
-    labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
-    if (
-        before.keys() == wanted.keys()
-        and repeats_labels(labelled, stored.parts, content)
-        and (
-            (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
-            or _matches_what_is_left(wanted, stored.parts, content)
-        )
-    ):
-        return result_of(stored, duplicate=True)
-    conflict = EventIdConflict(
-        f"the event ids of this append are already stored in partition {stored.partition}, position "
-        f"{stored.first_position}, with other content. A retry must repeat the same events "
-        "with the same labels, and no others; a new append needs new event ids",
-        partition=stored.partition,
-        first_position=stored.first_position,
-    )
-    if not parts[0].stream.startswith(DELETIONS) and (
-        repeated := _repeated(parts, labels, stored, content)
-    ):
-        conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
-        if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
-            ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
-            conflict.details["last_version"] = max(ends)
-    return conflict
-
-
-def _matches_what_is_left(
-    wanted: dict[str, list[Chunk]], parts: Sequence[Part], content: Sequence[Sequence[Chunk]]
-) -> bool:
-    """Whether the events match stored parts whose events are partly deleted or erased, or a deletion
-    record."""
-    left: dict[str, list[PackedEvent]] = {
-        stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
-    }
-    for part, chunks in zip(parts, content, strict=True):
-        events = left[part.stream][: part.count]
-        del left[part.stream][: part.count]
-        if len(events) != part.count or events[0][0] != part.first_id:
-            return False
-        if part.types and set(part.types) != {event[1] for event in events}:
-            return False
-        kept = unpack_chunks(chunks)
-        for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
-            if not _is_stored_as(part.stream, event, stored):
-                return False
-    return not any(left.values())
-
-
-def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent) -> bool:
-    """Whether `stored` is this event, possibly erased, or the record of this deletion."""
-    if stream.startswith(DELETIONS):
-        command = command_in(pack_chunks([event], compress=False))
-        return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
-    return stored in (event, (event[0], event[1], b"", b"", JSON))
-
-
-def _repeated(
-    parts: Sequence[AppendPart],
-    labels: Sequence[Sequence[str]],
-    stored: StoredAppend,
-    content: Sequence[Sequence[Chunk]],
-) -> list[list[int]]:
-    """`[part number, version, position, tag number]` for each single-event part that the stored append also
-    contains. A client uses these to resend only the other parts."""
-    wanted: dict[bytes, tuple[int, PackedEvent]] = {}
-    for number, part in enumerate(parts):
-        if len(part.chunks) == 1 and part.chunks[0].count == 1:
-            event = unpack_chunks(part.chunks)[0]
-            wanted[event[0]] = number, event
-    if not wanted:
-        return []
-    repeated: list[list[int]] = []
-    position = stored.first_position
-    for head, chunks in zip(stored.parts, content, strict=True):
-        kept = unpack_chunks(chunks)
-        remains = list(enumerate(kept, head.count - len(kept)))
-        if len(kept) < head.count and head.first_id in wanted:
-            first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
-            remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
-        for at, remnant in remains:
-            if remnant[0] not in wanted:
-                continue
-            number, event = wanted[remnant[0]]
-            is_same = parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant)
-            if is_same and may_have_had(head, kept, labels[number]):
-                tag_number = head.first_tag_number + at if head.first_tag_number else 0
-                repeated.append([number, head.first_version + at, position + at, tag_number])
-        position += head.count
-    return repeated
-
-
-def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:
-    """The chunks of each stream, in order; a stream may have several parts."""
-    by_stream: dict[str, list[Chunk]] = {}
-    for stream, chunks in zip(streams, content, strict=True):
-        by_stream.setdefault(stream, []).extend(chunks)
-    return by_stream
-
-
-def settles(error: AllsourceError, request: object) -> bool:
-    """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
-
-    A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
-    or tag number that has been passed, has a condition that an event matches or that names another
-    history, moves a mark backward, or uses ids that belong to other content. An attempt that did succeed is
-    recognized by its event ids before any other check. The exception is an append without events: it has no
-    ids, and its marks and the streams that it checks may have advanced since.
-    """
-    if isinstance(request, AppendRequest) and not request.parts:
-        return False
-    if isinstance(error, ConditionFailed):
-        # Otherwise the tag can still reach the condition's `after`.
-        return "number" in error.details or "history" in error.details
-    if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
-        expected, actual = error.details.get("expected"), error.details.get("actual")
-        if expected == "no_stream":
-            expected = 0
-        return isinstance(expected, int) and isinstance(actual, int) and expected < actual
-    if isinstance(error, MarkRefused):
-        return isinstance(request, AppendRequest)
-    return isinstance(error, EventIdConflict)

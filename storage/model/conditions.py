@@ -1,7 +1,7 @@
 """The condition and the checks of an append: expectations about events that it does not write.
 
 A *check* is an expected version of another stream. A *condition* fails if an event under the append's tag
-matches its query (`matching`) and has a number above `after`. `append.decide` applies both.
+matches its query (`matching`) and has a number above `after`. `decision.decide` applies both.
 
 The search for a matching event is done in steps of bounded work, so that a condition far behind the tag's
 end does not stop a node. A step that ends early is no conflict: it reports how far it got (`Unfinished`),

@@ -12,7 +12,8 @@ subscriber can receive it as a notice.
   as of any log index (`state_at`).
 
 An import must also reproduce deletions of events that it never had. Its command can therefore *skip*
-versions first. The leader then writes what scavenging would have left of them (`append.skipped_versions`).
+versions first. The leader then writes what scavenging would have left of them
+(`decision.skipped_versions`).
 
 Readers apply the state to whatever the log still holds. `scavenge` removes the bytes later.
 """

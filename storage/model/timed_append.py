@@ -1,6 +1,7 @@
 """The last step of deciding an append: what it does to timers. Every backend and API uses this code.
 
-`append.decide` decides on the events, marks and expectations, and `with_timers` continues from its result:
+`decision.decide` decides on the events, marks and expectations, and `with_timers` continues from its
+result:
 
 1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
    changed with the original. An append without events is a retry if its streams remember its key.
@@ -18,18 +19,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.storage.model import timer_records
-from allsource.storage.model.append import (
-    AppendLimits,
-    AppendPart,
-    AppendRequest,
-    DecisionLog,
-    DuplicateIds,
-    ExpectationFailed,
-    deletion_in,
-    deletion_record,
-)
+from allsource.storage.model.append import AppendLimits, AppendPart, AppendRequest, deletion_in
 from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.conditions import Unfinished
+from allsource.storage.model.decision import DecisionLog, DuplicateIds, ExpectationFailed, deletion_record
 from allsource.storage.model.deletions import INTACT, Deletion
 from allsource.storage.model.entry import Append, NewAppend, Place
 from allsource.storage.model.errors import EventIdConflict, MarkRefused, NotFound, Rejected, StreamDeleted

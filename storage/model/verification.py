@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
-from allsource.storage.model.append import moves
 from allsource.storage.model.chunks import check_chunks
+from allsource.storage.model.decision import moves
 from allsource.storage.model.deletions import DeletionLookup, state_at
 from allsource.storage.model.entry import (
     GAP,
@@ -142,7 +142,7 @@ class _Replay:
         at = f"index {entry.index}, stream {part.stream!r}"
         head = self.heads.get(part.stream)
         version = head.version if head else 0
-        is_skip = not part.chunks and part.first_version > version > 0  # `append.skipped_versions`
+        is_skip = not part.chunks and part.first_version > version > 0  # `decision.skipped_versions`
         if not is_skip and not self._continues(part.first_version, version):
             say(f"{at}: it continues at version {part.first_version} after {version}")
         if part.chunks and (fault := _fault_of_chunks(entry, located)):

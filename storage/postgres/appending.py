@@ -1,6 +1,6 @@
 """Runs one append inside a transaction: lock the partition, decide, and write.
 
-`storage.model.append` decides, based on the state *after* the lock was taken. The writing statement
+`storage.model.decision` decides, based on the state *after* the lock was taken. The writing statement
 (`tables`) updates a stream only if it still has that version, so a manual change that bypasses the lock
 raises `LostRace`.
 
@@ -24,20 +24,12 @@ from typing import Any
 from uuid import UUID
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import (
-    STREAMS_MAX,
-    AppendRequest,
-    DuplicateIds,
-    ExpectationFailed,
-    decide,
-    deletion_in,
-    may_change_timers,
-    result_of,
-    result_of_retry,
-)
+from allsource.storage.model.append import STREAMS_MAX, AppendRequest, deletion_in, may_change_timers
 from allsource.storage.model.append_fields import is_plain
+from allsource.storage.model.append_results import result_of, result_of_retry
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.conditions import Matched, Unfinished
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.deletions import Deletion, DeletionState, applied
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend, filler, with_content
 from allsource.storage.model.errors import EventIdConflict
@@ -87,8 +79,8 @@ class LongSearch(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _Log:
-    """The view of a partition that `model.append.decide` gets under the lock. There is no log, so a `Place`
-    holds the append's position instead of a log index."""
+    """The view of a partition that `model.decision.decide` gets under the lock. There is no log, so a
+    `Place` holds the append's position instead of a log index."""
 
     versions: Mapping[str, int]
     known: Place | None

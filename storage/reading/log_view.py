@@ -1,7 +1,8 @@
 """A partition's log as its writer, a leader or an embedded store, must see it to decide the next append.
 
-`storage.model.append` makes the decision. Its input must include uncommitted entries, and appends that are
-decided but not yet proposed, because a second append is ordered after the first before the first commits.
+`storage.model.decision` makes the decision. Its input must include uncommitted entries, and appends that
+are decided but not yet proposed, because a second append is ordered after the first before the first
+commits.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from typing import NamedTuple
 from allsource.storage.files.checkpoint import read_cut
 from allsource.storage.files.directory import check_empty, claim_existing, claim_to_restore, restored
 from allsource.storage.files.format import Format, read_format
-from allsource.storage.model.append import size_in_record
+from allsource.storage.model.decision import size_in_record
 from allsource.storage.model.entry import (
     EVENTS,
     Append,

@@ -74,7 +74,7 @@ MUTANTS = {
         "the preview shows",
     ),
     "retry-of-an-erased-event-conflicts": Mutant(
-        "storage.model.append._is_stored_as",
+        "storage.model.append_results._is_stored_as",
         lambda stream, event, stored: event == stored,
         "append('log-1', 2); erase('log-1', 0); scavenge(); backup(False); restore(0, 0, False);"
         " retry_append(0, False)",

@@ -14,8 +14,9 @@ from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.reads import Barrier, Reads, _BarrierRead
 from allsource.node.requests.write.batcher import Batcher, _Rejection
 from allsource.node.requests.write.pending import PendingAppends, Proposed, Responder
-from allsource.storage.model import append
-from allsource.storage.model.append import AppendRequest, result_of, result_of_retry
+from allsource.storage.model import decision
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.append_results import result_of, result_of_retry
 from allsource.storage.model.entry import Place, StoredAppend
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -171,7 +172,7 @@ NODE_MUTANTS = {
     ),
     "node-unfenced": (
         "A mark obeys an older generation",
-        lambda: mock.patch.object(append, "moves", _heed_positions_alone),
+        lambda: mock.patch.object(decision, "moves", _heed_positions_alone),
     ),
     "node-goes-on": (
         "A driver whose turn broke goes on",

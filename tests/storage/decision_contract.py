@@ -1,4 +1,4 @@
-"""The part of the repository contract that covers the append decision (`storage.model.append`).
+"""The part of the repository contract that covers the append decision (`storage.model.decision`).
 
 `steps` generates valid and invalid appends that reach every branch. `expected_outcome` computes the
 expected outcome with the pure decision over a log of dictionaries. Every repository is compared with it

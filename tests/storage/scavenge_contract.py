@@ -11,17 +11,14 @@ from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model import deletions, scavenge
 from allsource.storage.model.append import (
     AppendRequest,
-    DuplicateIds,
-    ExpectationFailed,
     append_part,
     check_append,
-    decide,
     deletion_request,
     partition_of_append,
-    result_of_retry,
-    skipped_versions,
 )
+from allsource.storage.model.append_results import result_of_retry
 from allsource.storage.model.chunks import unpack_chunks
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide, skipped_versions
 from allsource.storage.model.entry import EVENTS, GAP, NOOP, Mark, NewAppend, decode_entry, make_entry
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import HardState, PartitionWrite

@@ -11,13 +11,8 @@ from allsource.config.schema import Limits
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model import deletions
-from allsource.storage.model.append import (
-    AppendRequest,
-    append_part,
-    check_append,
-    decide,
-    deletion_request,
-)
+from allsource.storage.model.append import AppendRequest, append_part, check_append, deletion_request
+from allsource.storage.model.decision import decide
 from allsource.storage.model.entry import EVENTS, Append, Mark, NewAppend, make_entry
 from allsource.storage.model.errors import Overloaded
 from allsource.storage.model.events import NewEvent

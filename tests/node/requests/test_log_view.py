@@ -8,7 +8,8 @@ import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.storage.model.append import DuplicateIds, ExpectationFailed, check_append, decide
+from allsource.storage.model.append import check_append
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import MarkRefused, WrongExpectedTag
 from allsource.storage.model.expected import NO_STREAM

@@ -10,14 +10,11 @@ from allsource.storage.model.append import (
     AppendLimits,
     AppendPart,
     AppendRequest,
-    DuplicateIds,
-    ExpectationFailed,
     append_part,
     check_append,
-    decide,
-    result_of,
-    result_of_retry,
 )
+from allsource.storage.model.append_results import result_of, result_of_retry
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import NewEvent

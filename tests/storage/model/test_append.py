@@ -12,17 +12,15 @@ from allsource.storage.model.append import (
     STREAMS_MAX,
     AppendPart,
     AppendRequest,
-    DuplicateIds,
-    ExpectationFailed,
     append_part,
     check_append,
     check_append_in_steps,
     deletion_request,
     partition_of_append,
-    result_of,
-    result_of_retry,
 )
+from allsource.storage.model.append_results import result_of, result_of_retry
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed
 from allsource.storage.model.deletions import SKIP_MAX, Deletion
 from allsource.storage.model.entry import Mark, NewAppend, Place, StoredAppend
 from allsource.storage.model.errors import (

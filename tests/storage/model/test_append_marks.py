@@ -10,17 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.config.schema import Limits
-from allsource.storage.model.append import (
-    MARKS_MAX,
-    AppendPart,
-    AppendRequest,
-    DuplicateIds,
-    ExpectationFailed,
-    check_append,
-    decide,
-    moves,
-)
+from allsource.storage.model.append import MARKS_MAX, AppendPart, AppendRequest, check_append
 from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.decision import DuplicateIds, ExpectationFailed, decide, moves
 from allsource.storage.model.entry import Mark, NewAppend, Place
 from allsource.storage.model.errors import (
     InvalidRequest,

@@ -1,0 +1,224 @@
+"""What the writer of an append is told: the result of a stored append or of its retry, and whether a
+rejection is final."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from allsource.storage.model.answers import AppendedStream, AppendResult
+from allsource.storage.model.append import AppendPart, AppendRequest
+from allsource.storage.model.chunks import (
+    Chunk,
+    PackedEvent,
+    pack_chunks,
+    same_content,
+    unpack_chunks,
+)
+from allsource.storage.model.deletions import (
+    command_in,
+    record_of,
+)
+from allsource.storage.model.entry import (
+    Part,
+    StoredAppend,
+)
+from allsource.storage.model.errors import (
+    AllsourceError,
+    ConditionFailed,
+    EventIdConflict,
+    MarkRefused,
+    WrongExpectedTag,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import JSON
+from allsource.storage.model.packing import new_tuple
+from allsource.storage.model.part_labels import (
+    may_have_had,
+    repeats_labels,
+)
+from allsource.storage.model.partition import (
+    DELETIONS,
+    tag_of,
+)
+
+
+def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
+    """The result of a stored append. It lists each stream once, in order of first appearance."""
+    position, parts = stored.first_position, stored.parts
+    if len(parts) == 1:  # the common case
+        part = parts[0]
+        count, number = part.count, part.first_tag_number
+        streams: tuple[AppendedStream, ...] = (
+            new_tuple(AppendedStream, (part.stream, part.first_version, part.first_version + count - 1)),
+        )
+        number += count - 1 if number else 0
+    else:
+        count = sum([part.count for part in parts])
+        streams, number = _streams_of(parts), _last_tag_number(parts, count)
+    last = position + count - 1
+    result = new_tuple(
+        AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, number)
+    )
+    result.timestamp_us = stored.timestamp_us
+    return result
+
+
+def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
+    by_stream: dict[str, AppendedStream] = {}
+    for part in parts:
+        before = by_stream.get(part.stream)
+        first = part.first_version if before is None else before.first_version
+        by_stream[part.stream] = AppendedStream(part.stream, first, part.last_version)
+    return tuple(by_stream.values())
+
+
+def _last_tag_number(parts: Sequence[Part], count: int) -> int:
+    """`AppendResult.tag_number` of an append of `count` events."""
+    if not parts or not parts[0].first_tag_number or len({tag_of(part.stream) for part in parts}) > 1:
+        return 0
+    return min([part.first_tag_number for part in parts]) + count - 1
+
+
+def result_of_retry(
+    request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
+) -> AppendResult | EventIdConflict:
+    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part, which
+    may lack its first events or all of them.
+
+    A retry gets the original result. It must have exactly the same events and labels; the order of its
+    streams, labels and marks does not matter. Deleted and erased events are compared by what is left of
+    them: no digest of their data is kept, because the data could be guessed from it. Raises `Corrupt` if
+    the stored data is corrupt.
+    """
+    if not request.parts:
+        marks = StoredAppend(stored.partition, stored.index, stored.first_position, (), stored.timestamp_us)
+        return result_of(marks, duplicate=True)
+    parts = request.parts
+    before = _by_stream([part.stream for part in stored.parts], content)
+    wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
+    kept = sum([chunk.count for chunks in content for chunk in chunks])
+    is_intact = kept == sum([part.count for part in stored.parts])
+    labels: Sequence[Sequence[str]] = request.labels or [() for _ in parts]
+    counts = [sum([chunk.count for chunk in part.chunks]) for part in parts]
+    labelled = [(parts[at].stream, counts[at], labels[at]) for at in range(len(parts))]
+    if (
+        before.keys() == wanted.keys()
+        and repeats_labels(labelled, stored.parts, content)
+        and (
+            (is_intact and all(same_content(before[stream], chunks) for stream, chunks in wanted.items()))
+            or _matches_what_is_left(wanted, stored.parts, content)
+        )
+    ):
+        return result_of(stored, duplicate=True)
+    conflict = EventIdConflict(
+        f"the event ids of this append are already stored in partition {stored.partition}, position "
+        f"{stored.first_position}, with other content. A retry must repeat the same events "
+        "with the same labels, and no others; a new append needs new event ids",
+        partition=stored.partition,
+        first_position=stored.first_position,
+    )
+    if not parts[0].stream.startswith(DELETIONS) and (
+        repeated := _repeated(parts, labels, stored, content)
+    ):
+        conflict.details.update(stored=repeated, index=stored.index, timestamp_us=stored.timestamp_us)
+        if len(parts) == 1:  # an import asks in this way which of its events a deleted part held
+            ends = [part.last_version for part in stored.parts if part.stream == parts[0].stream]
+            conflict.details["last_version"] = max(ends)
+    return conflict
+
+
+def _matches_what_is_left(
+    wanted: dict[str, list[Chunk]], parts: Sequence[Part], content: Sequence[Sequence[Chunk]]
+) -> bool:
+    """Whether the events match stored parts whose events are partly deleted or erased, or a deletion
+    record."""
+    left: dict[str, list[PackedEvent]] = {
+        stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
+    }
+    for part, chunks in zip(parts, content, strict=True):
+        events = left[part.stream][: part.count]
+        del left[part.stream][: part.count]
+        if len(events) != part.count or events[0][0] != part.first_id:
+            return False
+        if part.types and set(part.types) != {event[1] for event in events}:
+            return False
+        kept = unpack_chunks(chunks)
+        for event, stored in zip(events[part.count - len(kept) :], kept, strict=True):
+            if not _is_stored_as(part.stream, event, stored):
+                return False
+    return not any(left.values())
+
+
+def _is_stored_as(stream: str, event: PackedEvent, stored: PackedEvent) -> bool:
+    """Whether `stored` is this event, possibly erased, or the record of this deletion."""
+    if stream.startswith(DELETIONS):
+        command = command_in(pack_chunks([event], compress=False))
+        return event[0] == stored[0] and command.as_recorded() == record_of(stored[2], stored[3])[0]
+    return stored in (event, (event[0], event[1], b"", b"", JSON))
+
+
+def _repeated(
+    parts: Sequence[AppendPart],
+    labels: Sequence[Sequence[str]],
+    stored: StoredAppend,
+    content: Sequence[Sequence[Chunk]],
+) -> list[list[int]]:
+    """`[part number, version, position, tag number]` for each single-event part that the stored append also
+    contains. A client uses these to resend only the other parts."""
+    wanted: dict[bytes, tuple[int, PackedEvent]] = {}
+    for number, part in enumerate(parts):
+        if len(part.chunks) == 1 and part.chunks[0].count == 1:
+            event = unpack_chunks(part.chunks)[0]
+            wanted[event[0]] = number, event
+    if not wanted:
+        return []
+    repeated: list[list[int]] = []
+    position = stored.first_position
+    for head, chunks in zip(stored.parts, content, strict=True):
+        kept = unpack_chunks(chunks)
+        remains = list(enumerate(kept, head.count - len(kept)))
+        if len(kept) < head.count and head.first_id in wanted:
+            first_type = head.types[0] if head.types else wanted[head.first_id][1][1]
+            remains.insert(0, (0, (head.first_id, first_type, b"", b"", JSON)))
+        for at, remnant in remains:
+            if remnant[0] not in wanted:
+                continue
+            number, event = wanted[remnant[0]]
+            is_same = parts[number].stream == head.stream and _is_stored_as(head.stream, event, remnant)
+            if is_same and may_have_had(head, kept, labels[number]):
+                tag_number = head.first_tag_number + at if head.first_tag_number else 0
+                repeated.append([number, head.first_version + at, position + at, tag_number])
+        position += head.count
+    return repeated
+
+
+def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:
+    """The chunks of each stream, in order; a stream may have several parts."""
+    by_stream: dict[str, list[Chunk]] = {}
+    for stream, chunks in zip(streams, content, strict=True):
+        by_stream.setdefault(stream, []).extend(chunks)
+    return by_stream
+
+
+def settles(error: AllsourceError, request: object) -> bool:
+    """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
+
+    A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
+    or tag number that has been passed, has a condition that an event matches or that names another
+    history, moves a mark backward, or uses ids that belong to other content. An attempt that did succeed is
+    recognized by its event ids before any other check. The exception is an append without events: it has no
+    ids, and its marks and the streams that it checks may have advanced since.
+    """
+    if isinstance(request, AppendRequest) and not request.parts:
+        return False
+    if isinstance(error, ConditionFailed):
+        # Otherwise the tag can still reach the condition's `after`.
+        return "number" in error.details or "history" in error.details
+    if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
+        expected, actual = error.details.get("expected"), error.details.get("actual")
+        if expected == "no_stream":
+            expected = 0
+        return isinstance(expected, int) and isinstance(actual, int) and expected < actual
+    if isinstance(error, MarkRefused):
+        return isinstance(request, AppendRequest)
+    return isinstance(error, EventIdConflict)
