@@ -36,8 +36,8 @@ def tied(*command: str | Path) -> list[str | Path]:
     return [tool("setpriv"), "--pdeathsig=KILL", *command]
 
 
-def attempt(*command: str | Path, **options: Any) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120, **options)
+def attempt(*command: str | Path, timeout: float = 120, **options: Any) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout, **options)
 
 
 def output(done: subprocess.CompletedProcess[str]) -> str:

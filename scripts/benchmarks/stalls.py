@@ -22,15 +22,20 @@ import msgspec
 
 from allsource.cli.output import echo_table
 from allsource.client import Client, Condition, Mark, Match, NewEvent, StreamAppend, Timer
-from allsource.config.schema import Limits, NodeSettings
+from allsource.config.admin_key import signed_headers
+from allsource.config.schema import Limits, NodeSettings, Settings
+from allsource.node.http.groups.workers import MEMBERS_MAX
 from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
 from allsource.storage.model.deletions import RANGES_MAX
+from allsource.storage.model.prefixes import PREFIXES_MAX
+from allsource.storage.model.retention import POLICIES_MAX, RetentionPolicy
 from allsource.storage.model.timers import TIMERS_MAX
+from allsource.storage.subscriptions.subscription import Subscription
 from scripts.benchmarks.shared import ONE_NODE, temporary
 
 Request = tuple[str, Callable[[], Awaitable[object]]]
 
-_LABELS, _ITEMS, _TYPES = 32, 64, 256
+_LABELS, _ITEMS, _TYPES, _BATCH = 32, 64, 256, 1000
 
 
 def events(count: int, size: int = 8) -> list[NewEvent]:
@@ -41,6 +46,12 @@ def names(kind: str, count: int) -> list[str]:
     return [f"{kind}-{number}-".ljust(120, "x") for number in range(count)]
 
 
+_FILTER: dict[str, Any] = {
+    "prefix": ["web", *names("p", PREFIXES_MAX - 1)],
+    "types": ["Noted", *names("T", _TYPES - 1)],
+}
+
+
 def streams(tag: str) -> list[str]:
     return [f"{{{tag}}}-{number}" for number in range(STREAMS_MAX)]
 
@@ -48,6 +59,51 @@ def streams(tag: str) -> list[str]:
 async def drain(items: AsyncIterable[object]) -> None:
     async for _ in items:
         pass
+
+
+async def take(subscription: Subscription, count: int) -> None:
+    async with subscription:
+        async for _ in subscription:
+            if (count := count - 1) == 0:
+                return
+
+
+class Http:
+    """Sends requests to a node as an administrator."""
+
+    def __init__(self, node: NodeSettings, settings: Settings) -> None:
+        self._connect = partial(HTTPConnection, node.host, node.http_port, timeout=60)
+        self._secret = settings.secret
+        self._headers = {"Authorization": f"Bearer {settings.client_secret}"}
+
+    def _send(self, method: str, path: str, body: bytes) -> bytes:
+        with closing(self._connect()) as connection:
+            connection.request(
+                method, path, body, {**self._headers, **signed_headers(self._secret, method, path, body)}
+            )
+            response = connection.getresponse()
+            text = response.read()
+        if response.status >= 300:
+            raise RuntimeError(f"{path}: {text!r}")
+        return text
+
+    def call(self, method: str, path: str, body: Any = None) -> Callable[[], Awaitable[bytes]]:
+        """A request whose body is already encoded."""
+        return partial(
+            asyncio.to_thread, self._send, method, path, b"" if body is None else msgspec.json.encode(body)
+        )
+
+    async def json(self, method: str, path: str, body: Any = None) -> Any:
+        return msgspec.json.decode(await self.call(method, path, body)())
+
+    def follow(self, query: str, count: int) -> None:
+        """Receive this many events as Server-Sent Events."""
+        with closing(self._connect()) as connection:
+            connection.request("GET", f"/v1/subscribe?{query}", headers=self._headers)
+            for line in connection.getresponse():
+                if (count := count - line.count(b'"Noted"')) <= 0:
+                    return
+        raise RuntimeError(f"the subscription to {query} ended early")
 
 
 def event_requests(client: Client, limits: Limits) -> Iterator[Request]:
@@ -78,6 +134,8 @@ def event_requests(client: Client, limits: Limits) -> Iterator[Request]:
 def label_requests(client: Client) -> Iterator[Request]:
     parts = [StreamAppend(stream, events(1), labels=names(stream, _LABELS)) for stream in streams("b")]
     yield "append: most labels", partial(client.append_many, parts)
+    shared = [StreamAppend(stream, events(9), labels=["shared"]) for stream in streams("g")]
+    yield "append: one label on most streams", partial(client.append_many, shared)
     query = [Match(names(f"q{item}", _LABELS), names("T", _TYPES)) for item in range(_ITEMS)]
     yield "append: largest condition", partial(client.append, "{b}", events(1), fail_if=Condition(query))
     yield "read a tag: largest query", partial(client.read_tag, "b", query=query)
@@ -97,18 +155,83 @@ def timer_requests(client: Client) -> Iterator[Request]:
     yield "timers: cancel on most streams", partial(client.append_many, parts)
 
 
-def http_requests(node: NodeSettings, secret: str, limits: Limits) -> Iterator[Request]:
-    def send(path: str, body: bytes | None) -> None:
-        headers = {"Authorization": f"Bearer {secret}", "Content-Type": "application/json"}
-        with closing(HTTPConnection(node.host, node.http_port, timeout=60)) as connection:
-            connection.request("GET" if body is None else "POST", path, body, headers)
-            response = connection.getresponse()
-            text = response.read()
-        if response.status >= 300:
-            raise RuntimeError(f"{path}: {text!r}")
+def firing_requests(client: Client) -> Iterator[Request]:
+    async def fire(parts: list[StreamAppend], tag: str) -> None:
+        await client.append_many(parts)
+        await take(client.subscribe(tag=tag), TIMERS_MAX)
 
-    def call(path: str, body: Any = None) -> Callable[[], Awaitable[None]]:
-        return partial(asyncio.to_thread, send, path, body and msgspec.json.encode(body))
+    due = [Timer(f"t{n}", timedelta(0), event) for n, event in enumerate(events(TIMERS_MAX, 100))]
+    yield "timers: fire most on a stream", partial(fire, [StreamAppend("{e}", [], timers=due)], "e")
+    parts = [StreamAppend(stream, [], timers=due[:1]) for stream in streams("f")]
+    yield "timers: fire on most streams", partial(fire, parts, "f")
+
+
+def subscription_requests(client: Client, http: Http, most: int) -> Iterator[Request]:
+    yield "subscribe: most prefixes and types", lambda: take(client.subscribe(**_FILTER), most)
+    yield "subscribe: ordered", lambda: take(client.subscribe(ordered=True, **_FILTER), most)
+    yield "HTTP subscribe", partial(asyncio.to_thread, http.follow, "prefix=web", most)
+    yield (
+        "HTTP subscribe: ordered",
+        partial(asyncio.to_thread, http.follow, "prefix=web&ordered=true", _BATCH),
+    )
+
+
+def group_requests(client: Client, http: Http) -> Iterator[Request]:
+    async def work(group: str, count: int, outcome: str, **options: object) -> None:
+        body = {"prefixes": _FILTER["prefix"], "types": _FILTER["types"], "batch": _BATCH, **options}
+        path = f"/v1/groups/{group}/members"
+        path += "/" + (await http.json("POST", path, {**body, "lease_ms": 600_000}))["member"]
+        while count > 0:
+            if (fetched := await http.json("POST", f"{path}/fetch"))["batch"]:
+                await http.json("POST", f"{path}/{outcome}", {"batch": fetched["batch"]})
+                count -= len(fetched["events"])
+        await http.json("DELETE", path)
+
+    async def crowd() -> None:
+        path, body = "/v1/groups/crowd/members", {"prefixes": ["web"], "lease_ms": 600_000}
+        members = [(await http.json("POST", path, body))["member"] for _ in range(MEMBERS_MAX)]
+        await asyncio.gather(*[http.json("DELETE", f"{path}/{member}") for member in members])
+
+    yield "group: largest filter and batches", partial(work, "g", _BATCH, "ack")
+    yield "group: ordered", partial(work, "ordered", _BATCH, "ack", ordered=True)
+    yield "group: park a whole batch", partial(work, "parks", 1, "park", poison="park")
+    yield "group: list parked events", http.call("GET", "/v1/groups/parks/parked")
+    yield "group: replay them", http.call("POST", "/v1/groups/parks/replay", {})
+    yield "group: most members on a node", crowd
+    yield "group: list with lags", http.call("GET", "/v1/groups")
+    yield "group: reset", client.group("g").reset
+    yield "group: delete", client.group("parks").delete
+
+
+def administration_requests(client: Client, http: Http) -> Iterator[Request]:
+    async def scavenge() -> None:
+        await http.json("POST", "/v1/scavenge")
+        while True:
+            state = await http.json("GET", "/v1/scavenge")
+            if state["finished"] >= state["requested"]:
+                return
+            await asyncio.sleep(0.1)
+
+    async def back_up() -> None:
+        cut = await http.json("POST", "/v1/backup/cut", {"hold": False})
+        for partition, last in enumerate(cut["commit_indexes"]):
+            await http.call("GET", f"/v1/backup/logs/{partition}?to={last}")()
+
+    prefixes = ["{a}", "{b}", *names("p", POLICIES_MAX - 2)]
+    policies = [RetentionPolicy(prefix, max_count=1, wait_for_groups=False) for prefix in prefixes]
+    yield "erase by label", partial(client.erase_by_label, ["shared"])
+    yield "set most retention policies", partial(client.set_retention, policies)
+    yield "apply them, and scavenge", scavenge
+    yield "checkpoint", http.call("POST", "/v1/checkpoints", {"name": "bench"})
+    yield "remove the checkpoint", http.call("DELETE", "/v1/checkpoints/bench")
+    yield "backup: a page of each log", back_up
+    for path in ("cluster", "cluster/activity", "cluster/map", "openapi.json"):
+        yield f"HTTP /v1/{path}", http.call("GET", f"/v1/{path}")
+
+
+def http_requests(http: Http, limits: Limits) -> Iterator[Request]:
+    def call(path: str, body: Any = None) -> Callable[[], Awaitable[object]]:
+        return http.call("GET" if body is None else "POST", path, body)
 
     most = limits.append_events_max
     batch = [{"type": "Noted", "data": {"text": "x" * 700}}] * most
@@ -120,6 +243,18 @@ def http_requests(node: NodeSettings, secret: str, limits: Limits) -> Iterator[R
     yield "HTTP read a stream", call(f"/v1/streams/web/events?limit={most}")
     yield "HTTP read a tag", call(f"/v1/tags/d/events?limit={most}")
     yield "HTTP metrics", call("/metrics")
+
+
+def requests(client: Client, http: Http, limits: Limits) -> Iterator[Request]:
+    """Later requests read what earlier ones have stored."""
+    yield from event_requests(client, limits)
+    yield from label_requests(client)
+    yield from timer_requests(client)
+    yield from firing_requests(client)
+    yield from http_requests(http, limits)
+    yield from subscription_requests(client, http, limits.append_events_max)
+    yield from group_requests(client, http)
+    yield from administration_requests(client, http)
 
 
 def longest_wait_ms(node: NodeSettings, pid: int, is_done: threading.Event) -> float:
@@ -139,12 +274,7 @@ async def run(bound_ms: float = 100.0, config: Path = ONE_NODE) -> int:
     async with temporary(config) as (cluster, client):
         settings = cluster.settings
         node, limits = settings.nodes[0], settings.limits
-        for name, send in (
-            *event_requests(client, limits),
-            *label_requests(client),
-            *timer_requests(client),
-            *http_requests(node, settings.client_secret, limits),
-        ):
+        for name, send in requests(client, Http(node, settings), limits):
             is_done, pid = threading.Event(), cluster.nodes[node.id].pid
             probe = asyncio.create_task(asyncio.to_thread(longest_wait_ms, node, pid, is_done))
             try:

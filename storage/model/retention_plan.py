@@ -150,6 +150,7 @@ class RetentionPlanner:
                 lowest = min(lowest, head.index)
             yield None
         self._empty_below[partition, prefix] = lowest
+        yield None  # a search that finds no stream takes time too
 
 
 class _Limits(NamedTuple):

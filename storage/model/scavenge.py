@@ -76,6 +76,7 @@ STEP_BYTES = 32 << 10
 _UNPRUNED = (DELETION_MARKS, ARCHIVE_MARKS)
 _RECORDS_AT_ONCE = 32
 _SLICES_AT_ONCE = 256
+_PARTS_AT_ONCE = 64
 _INDEXES_MAX = 100_000
 """How many affected entries are collected before they are rewritten. Many streams share an entry, so
 collecting saves rewriting it once for each."""
@@ -266,6 +267,10 @@ class Scavenge:
         size = 0
         for index in sorted(indexes):
             entry = self._entry(index)
+            if len(parts := entry.parts) > _PARTS_AT_ONCE:
+                self._write(changed)
+                changed, size = [], 0
+                yield from self._load_states(parts)
             size += entry.memory_bytes
             new = self._scavenged(entry) if entry.kind == EVENTS else entry
             if new is not entry:
@@ -277,6 +282,14 @@ class Scavenge:
                 changed, size = [], 0
                 yield
         self._write(changed)
+
+    def _load_states(self, parts: Sequence[Part]) -> Iterator[None]:
+        """Fill the views' caches in steps. Each state can cost a read of another entry."""
+        for at in range(0, len(parts), _PARTS_AT_ONCE):
+            for part in parts[at : at + _PARTS_AT_ONCE]:
+                self._state_of(part, self._current)
+                self._state_of(part, self._expired)
+            yield
 
     def _write(self, changed: Sequence[Entry]) -> None:
         """Store the rewritten entries, with each gap extended over the gaps next to it."""

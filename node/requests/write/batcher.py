@@ -65,6 +65,8 @@ CHECKED_APART_BYTES = 16 << 10
 iterations. Validation is half of its cost."""
 HUGE_BYTES = 256 << 10
 """An append of this size, unpacked or in memory, is validated ahead of time even for a single user."""
+_TIMER_BYTES = 512
+"""The change of a timer counts as an event of this size."""
 PENDING_MAX = 2_048
 PENDING_US = 250_000
 """How many appends may wait for a quorum: `PENDING_MAX`, or as many as commit in `PENDING_US` if that is
@@ -533,9 +535,10 @@ class Batcher:
 
 
 def _size_of(context: RequestContext) -> int:
-    """The size of an append's unpacked events, or its memory if that is more."""
-    request, size = context.request, 0
+    """The size of an append's unpacked events and the cost of its timers, or its memory if that is more."""
+    request = context.request
     assert isinstance(request, AppendRequest)
+    size = _TIMER_BYTES * (len(request.timers) + len(request.cancelled_timers))
     for part in request.parts:
         size += size_of(part.chunks)
     return size if size > context.size else context.size

@@ -87,6 +87,11 @@ def test_uncommitted_events_do_not_displace_committed_ones(writer):
     assert [one.before for one in plan(writer, planner_of(writer, max_age="1ms"), 10**6, bound=5)] == [6]
 
 
+def test_policies_without_streams_are_searched_in_steps(writer):
+    policies = tuple(RetentionPolicy(f"unused-{number}", max_count=1) for number in range(20))
+    assert list(RetentionPlanner(writer.storage, policies).round(1, {P: 0})) == [None] * len(policies)
+
+
 def test_only_the_longest_prefix_applies(writer):
     append(writer, A, 5)
     append(writer, STREAMS[3], 5)
