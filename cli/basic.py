@@ -295,7 +295,7 @@ def _appended_line(result: AppendResult) -> str:
 @click.option("--backward", is_flag=True, help="Newest first.")
 @click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
 @json_option("Print one JSON object per line.")
-def read(
+def read(  # noqa: PLR0917
     target: Target,
     stream: str | None,
     partition: int | None,

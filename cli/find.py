@@ -49,7 +49,7 @@ Examples:
 @click.option("--backward", is_flag=True, help="Newest first.")
 @click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
 @json_option("Print one JSON object per line.")
-def find(
+def find(  # noqa: PLR0917
     target: Target,
     labels: tuple[str, ...],
     id_: UUID | None,

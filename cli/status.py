@@ -81,7 +81,7 @@ def status(target: Target, as_json: bool, security: bool, check: bool) -> int:
     return 0
 
 
-def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:
+def _show_status(status: ClusterStatus, view: dict[str, Any], groups: list[GroupState] | None) -> None:  # noqa: C901
     say(
         f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
         f" {status.durability}; version {view.get('version', '0.3 or older')}"

@@ -23,7 +23,7 @@ def now_us() -> int:
     return time.time_ns() // 1000
 
 
-async def test_timers_fire_exactly_once_and_never_early_while_leaders_are_killed(
+async def test_timers_fire_once_and_never_early_while_leaders_are_killed(  # noqa: C901
     clusters: Clusters,
 ) -> None:
     """Each wave of timers is due within two seconds, in the middle of which another node is killed. Orders

@@ -130,7 +130,7 @@ def run_node(
             return runner.run(_run(settings, node_id, log, join, obsolete))
 
 
-async def _run(
+async def _run(  # noqa: C901
     settings: Settings, node_id: str, log: FilteringBoundLogger, join: Sequence[str], obsolete: str
 ) -> int:
     """Start the node, wait for a reason to stop, and shut it down."""

@@ -59,7 +59,7 @@ class ToyStore:
         self.logs = [PureLog(p) for p in range(partitions + 1)]  # the last one is the control partition
         self.view: dict[str, Any] = {"nodes": [], "partitions": []}
 
-    def answer(self, request: Request) -> Result:
+    def answer(self, request: Request) -> Result:  # noqa: C901
         """Return the result, or raise an `AllsourceError`."""
         match request:
             case AppendRequest():

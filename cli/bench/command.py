@@ -137,7 +137,7 @@ def _client_count(context: click.Context, option: click.Parameter, value: str) -
 )
 @click.option("--json", "json_", is_flag=True, help="Print the setup and results as JSON.")
 @click.option("--markdown", "markdown_", is_flag=True, help="Print the setup and results as Markdown.")
-def bench(
+def bench(  # noqa: C901, PLR0913, PLR0917
     config: Path | None,
     names: tuple[str, ...],
     seconds: float,

@@ -160,7 +160,7 @@ def _cells(overview: Overview, node: NodeSample) -> dict[str, StyledText]:
     }
 
 
-def _state(overview: Overview, node: NodeSample) -> StyledText:
+def _state(overview: Overview, node: NodeSample) -> StyledText:  # noqa: C901
     """A node's state in a word or two."""
     if node.status is not None:
         word = "ready" if node.is_ready else "running"

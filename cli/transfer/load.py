@@ -118,7 +118,7 @@ def _text_encoding(context: click.Context, option: click.Parameter, name: str | 
 )
 @click.option("--unordered", is_flag=True, help="Store an export faster. Effects may precede causes.")
 @click.option("--encoding", metavar="NAME", callback=_text_encoding, help="The encoding, if not Unicode.")
-def load(
+def load(  # noqa: PLR0913, PLR0917
     target: Target,
     file: Path,
     behind: bool,

@@ -62,7 +62,7 @@ Examples:
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 @click.option("--ordered", is_flag=True, help="Merge the partitions, with every cause before its effects.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
-def tail(
+def tail(  # noqa: PLR0913, PLR0917
     target: Target,
     stream: str | None,
     tag: str | None,

@@ -71,7 +71,7 @@ class MultiRaft(Environment):
     """The consensus core of one node, and the `Environment` of its groups. `registry` and `detector` hold
     this node's own view of the cluster."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         node_id: str,
         members: tuple[str, ...],
@@ -697,7 +697,7 @@ class MultiRaft(Environment):
 
     # ------------------------------------------------------------------ outputs
 
-    def ready(self) -> Ready | None:
+    def ready(self) -> Ready | None:  # noqa: C901
         """The work that has accumulated since the last call; None if there is none. See `Ready`."""
         if not self._has_output():  # half of all calls: the shell asks until nothing is left
             return None
@@ -757,7 +757,7 @@ class MultiRaft(Environment):
             or self._released
         )
 
-    def _collect(
+    def _collect(  # noqa: C901
         self,
         group: Group,
         ready: Ready,

@@ -237,7 +237,7 @@ class Replica:
 
     # -- carrying out Ready
 
-    def carry_out(self) -> Outcome | None:
+    def carry_out(self) -> Outcome | None:  # noqa: C901
         """Carry out the next `Ready`, or retry one that found the disk full.
 
         Returns None if there is no work, or if the disk is still full. In that case `stuck` is set, and

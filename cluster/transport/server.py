@@ -152,7 +152,7 @@ def worked_us() -> int:
 class Server:
     """Accepts peers and clients. After `start`, `port` is the bound port."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         handler: FrameHandler,
         acceptor: AcceptorConfig,

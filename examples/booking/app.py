@@ -25,7 +25,7 @@ Text = Annotated[str, Body(min_length=1, max_length=1000, embed=True)]
 Number = Annotated[int, Body(ge=1, le=100_000, embed=True)]
 
 
-def create_app(client: Client, file: Path, payment_timeout: timedelta = timedelta(minutes=15)) -> FastAPI:
+def create_app(client: Client, file: Path, payment_timeout: timedelta = timedelta(minutes=15)) -> FastAPI:  # noqa: C901
     """The application. It opens and closes the client, and keeps its read model in `file`."""
     service = Service(client, payment_timeout)
     database = read_model.open_database(file)

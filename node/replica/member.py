@@ -51,7 +51,7 @@ _DAMAGED = (
 class ServingNode:
     """Connects the driver, the request paths and the background tasks. It is the driver's `Work`."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         driver: Driver,
         service: Service,
@@ -191,7 +191,7 @@ class ServingNode:
 
     # -- from the driver (`driver.Work`)
 
-    def act(self, outcome: Outcome) -> None:
+    def act(self, outcome: Outcome) -> None:  # noqa: C901
         """Notify waiting requests, then update durable state, then the metrics and the log (rule 31)."""
         changes, committed = outcome.changes, outcome.committed
         damaged, released = outcome.damaged, outcome.released

@@ -169,7 +169,7 @@ class CutGuard:
 class Scavenger:
     """Scavenges one node's store."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         storage: Storage,
         replica: Replica,

@@ -180,7 +180,7 @@ class RequestContext:
         "waits",
     )
 
-    def __init__(
+    def __init__(  # noqa: PLR0917
         self,
         request: AppendRequest | ReadRequest,
         partition: int,

@@ -88,7 +88,7 @@ _WITHOUT_PARTITION = frozenset((Ping, DescribeCluster, OnBehalf, PassOn))
 class Service:
     """Admits the node's requests, routes each attempt, and enforces the deadlines."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         router: RequestRouter,
         batcher: Batcher,
@@ -155,7 +155,7 @@ class Service:
         """
         self.accept(request, self.now_us(), timeout_ms, forwarded, reply, 0, source, is_system, user)
 
-    def accept(
+    def accept(  # noqa: PLR0917
         self,
         request: Any,
         now_us: int,
@@ -387,7 +387,7 @@ def system_stream_of(request: AppendRequest) -> str:
     return parts[0].stream if parts and parts[0].stream.startswith(SYSTEM_PREFIX) else ""
 
 
-def partition_of_read(request: ReadRequest, partition_count: int) -> int:
+def partition_of_read(request: ReadRequest, partition_count: int) -> int:  # noqa: C901
     """The partition that a read addresses. Raises `InvalidRequest`."""
     if isinstance(request, PageRead):
         if request.waits and not request.local:

@@ -171,7 +171,7 @@ async def cost(options: SimpleNamespace) -> None:
     say(f"median cost: {median(shares):.1%} of the writers' rate")
 
 
-async def run(
+async def run(  # noqa: PLR0917
     only: Sequence[str] = ("level", "cost"),
     nodes: int = 1,
     size: int = 1024,

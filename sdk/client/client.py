@@ -871,7 +871,7 @@ class Client:
 
     # -- consumer groups
 
-    def consumer(
+    def consumer(  # noqa: PLR0913
         self,
         group: str,
         *,

@@ -513,7 +513,7 @@ def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
     return Entry(partition, index, term, GAP, first_position, count, timestamp_us, (), record)
 
 
-def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
+def decode_entry(record: bytes, *, whole: bool = True) -> Entry:  # noqa: C901
     """Decode and verify a record from a disk or a peer. Raises `Corrupt`.
 
     With `whole=False`, only the checksum of the header and heads is verified. Use that for local records,

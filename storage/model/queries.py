@@ -191,7 +191,7 @@ def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:
 # -- reading
 
 
-def stream_read(
+def stream_read(  # noqa: PLR0917
     stream: str,
     from_version: int | None,
     limit: int,
@@ -226,7 +226,7 @@ def stream_info_read(stream: str, consistency: Consistency, token: str) -> ReadS
     return ReadStream(stream, limit=0, local=is_local(consistency), token=text("token", token))
 
 
-def partition_read(
+def partition_read(  # noqa: PLR0917
     partition: int,
     from_position: int | None,
     limit: int,
@@ -257,7 +257,7 @@ def partition_read(
     )
 
 
-def tag_read(
+def tag_read(  # noqa: PLR0917
     tag: str,
     from_number: int | None,
     limit: int,
@@ -302,7 +302,7 @@ def tag_limit(limit: int | None, query: object) -> int | None:
     return limit
 
 
-def find_read(
+def find_read(  # noqa: PLR0917
     labels: Iterable[str],
     limit: int = NO_LIMIT,
     backward: bool = False,

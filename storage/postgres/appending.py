@@ -206,7 +206,7 @@ class Appending:
             duplicate=False,
         )
 
-    async def _decide_then_write(self, connection: Any) -> AppendResult:
+    async def _decide_then_write(self, connection: Any) -> AppendResult:  # noqa: C901
         command = deletion_in(self.request)
         log, position, timestamp_us = await self._look(connection, command)
         condition = self.request.condition

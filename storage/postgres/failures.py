@@ -74,7 +74,7 @@ def is_full(error: BaseException) -> bool:
     return isinstance(error, full)
 
 
-def explain(error: BaseException, target: Target) -> AllsourceError:
+def explain(error: BaseException, target: Target) -> AllsourceError:  # noqa: C901
     """Translate the error of an operation that definitely had no effect."""
     asyncpg = driver()
     where, reason = target.description, str(error) or type(error).__name__

@@ -56,7 +56,7 @@ class LabelSearch:
         self._entry: Entry | None = None
         """The entry that was fetched last. One entry can hold many candidates."""
 
-    def collect(self) -> tuple[int, int]:
+    def collect(self) -> tuple[int, int]:  # noqa: C901
         """Fill the page. Returns `next_from` and `next_us`, as in `FoundPage`. Raises `Corrupt`."""
         forward, last, wanted = self._forward, self._last, self._from_number
         since_us, until_us = self._since_us, self._until_us

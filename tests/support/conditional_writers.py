@@ -125,7 +125,7 @@ async def write_together(store: Any, seed: int, numbers: Sequence[int], rounds: 
     return record
 
 
-def complaints(record: Record, events: Sequence[Event]) -> Iterator[str]:
+def complaints(record: Record, events: Sequence[Event]) -> Iterator[str]:  # noqa: C901
     """Replay all events of the tag, in order."""
     stored = [(event.type, event.json()) for event in events]
     numbers = {event.id: event.tag_number for event in events}

@@ -263,7 +263,7 @@ class Reads:
             del self._queues[caller]
         return bool(contexts)
 
-    def serve(self, context: RequestContext, bound: int) -> None:
+    def serve(self, context: RequestContext, bound: int) -> None:  # noqa: C901
         """Respond to a read with what is committed up to log index `bound`."""
         request = context.request
         if context.source is not None and context.source.closing:

@@ -83,7 +83,7 @@ class Batcher:
     responses. `entries` supplies the stored entries from which duplicates are answered.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         driver: Consensus,
         store: Storage,
@@ -251,7 +251,7 @@ class Batcher:
     def _window_start_us(self) -> int:
         return self._timestamp_us - self._deduplication_window_us
 
-    def _decide(self, context: RequestContext) -> None:
+    def _decide(self, context: RequestContext) -> None:  # noqa: C901
         """Decide an append, and act on the decision."""
         partition = context.partition
         replica = self._replica

@@ -62,7 +62,7 @@ class Attempts:
     """Runs the handler for one partition. Once `given_up` is set, no further attempt starts. Each call
     takes one of the `member_slots`, which all partitions share."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0917
         self,
         options: Options,
         handle: Handle,

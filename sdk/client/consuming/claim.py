@@ -72,7 +72,7 @@ class Claim(NamedTuple):
     """The position of a skip since the last claim; 0 if there was none."""
 
 
-async def claim(
+async def claim(  # noqa: C901
     marks: Marks,
     group: str,
     partition: int,

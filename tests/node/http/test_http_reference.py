@@ -119,7 +119,7 @@ async def test_the_page_has_every_parameter_of_a_route(http: TestClient[Any, Any
     assert ["timeout", *(one.name for one in parameters(sections()[route]))] == known
 
 
-def tries() -> Iterator[tuple[str, str, str, bool]]:
+def tries() -> Iterator[tuple[str, str, str, bool]]:  # noqa: C901
     """Test cases `(route, parameter, value, allowed)`, derived from the values that the page allows."""
     for route in WAITING:
         yield from ((route, "timeout", value, True) for value in ("1ms", "60s", "1500ms", "2s", "1500"))

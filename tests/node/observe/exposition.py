@@ -45,7 +45,7 @@ def _of_text(text: str) -> Iterator[str]:
                 yield f"{name}: not below its own HELP"
 
 
-def _of_family(family: Metric) -> Iterator[str]:
+def _of_family(family: Metric) -> Iterator[str]:  # noqa: C901
     name = family.name
     if not _NAME.fullmatch(name):
         yield f"{name}: not a name"

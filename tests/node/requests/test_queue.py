@@ -146,7 +146,7 @@ def test_a_push_in_progress_has_already_reserved_its_slot() -> None:
 
 @pytest.mark.usefixtures("eager_switching")
 @pytest.mark.parametrize("batch", [None, 1, 7])
-def test_many_producers_and_consumers_lose_and_duplicate_nothing(batch: int | None) -> None:
+def test_many_threads_lose_and_duplicate_nothing(batch: int | None) -> None:  # noqa: C901
     producers, consumers, each, capacity = 6, 4, 3000, 64
     queue: LockFreeEventQueue[tuple[int, int]] = LockFreeEventQueue(capacity)
     taken: list[list[tuple[int, int]]] = [[] for _ in range(consumers)]
