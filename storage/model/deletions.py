@@ -143,7 +143,7 @@ class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
     def head_version(self, version: int) -> int:
-        """The version that `append.DecisionLog.head` reports for a stream whose newest event has
+        """The version that `decision.DecisionLog.head` reports for a stream whose newest event has
         `version`."""
         return -version if version <= self.deleted_at else version
 
@@ -471,7 +471,7 @@ def state_at(
 
 
 def head_of(store: DeletionLookup, partition: int, stream: str) -> tuple[int, int]:
-    """`append.DecisionLog.head` for everything in the store, committed or not. Raises `Corrupt`."""
+    """`decision.DecisionLog.head` for everything in the store, committed or not. Raises `Corrupt`."""
     head = store.head(partition, stream)
     if head is None:
         return 0, 0

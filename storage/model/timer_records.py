@@ -103,7 +103,7 @@ def listed(stream: str, timers: Iterable[StoredTimer]) -> list[PendingTimer]:
 
 
 class TimerLog(Protocol):
-    """The part of `append.DecisionLog` that timers need."""
+    """The part of `decision.DecisionLog` that timers need."""
 
     def timers(self, stream: str) -> tuple[StreamTimers, Place]:
         """The stream's newest timer record and its place, or an empty record at `NOWHERE`."""

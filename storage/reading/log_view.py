@@ -32,7 +32,7 @@ labels and marks."""
 
 
 class LogView:
-    """The leader's `append.DecisionLog`: one partition's newest stream heads, tag numbers, labels, marks
+    """The leader's `decision.DecisionLog`: one partition's newest stream heads, tag numbers, labels, marks
     and event ids, including uncommitted ones.
 
     Invariant: the view equals a replay of the core's in-memory log, followed by the appends passed to
@@ -87,7 +87,7 @@ class LogView:
         """Whether the view holds state that storage does not have yet."""
 
     def head(self, stream: str) -> tuple[int, int]:
-        """See `append.DecisionLog.head`."""
+        """See `decision.DecisionLog.head`."""
         head = self._heads[stream]
         if head is None:
             head = head_of(self._indexes, self.partition, stream)
@@ -137,11 +137,11 @@ class LogView:
         return mark
 
     def history(self) -> int:
-        """See `append.DecisionLog.history`."""
+        """See `decision.DecisionLog.history`."""
         return current_history(self._lineage(self.partition))
 
     def first_match(self, tag: str, query: Sequence[Match], after: int) -> Matched | Unfinished | None:
-        """See `append.DecisionLog.first_match`."""
+        """See `decision.DecisionLog.first_match`."""
         possible = [item for item in query if self._may_match(tag, item, after)]
         if query and not possible:  # the common case
             return None
@@ -179,7 +179,7 @@ class LogView:
         return place
 
     def has_expired(self, place: Place) -> bool:
-        """See `append.DecisionLog.has_expired`."""
+        """See `decision.DecisionLog.has_expired`."""
         return was_deleted_by(self._indexes, self.partition, place, self._window_start_us())
 
     def decided(self, new: NewAppend, place: Place) -> None:
