@@ -466,7 +466,7 @@ class Client:
         wait_s: float,
         as_is: bool = False,
     ) -> Awaitable[AppendResult]:
-        if IN_BATCH_HANDLER.get() and request.parts and not as_is:
+        if IN_BATCH_HANDLER.get() and (request.parts or request.timers) and not as_is:
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
             return append_each_once(request, send, compress=self._compress)
         request = with_after(request, self._clock.seen_us)

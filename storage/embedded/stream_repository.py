@@ -424,7 +424,7 @@ class EventStreamRepository(ABC):
     async def _append_valid(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        if IN_BATCH_HANDLER.get() and request.parts:
+        if IN_BATCH_HANDLER.get() and (request.parts or request.timers):
 
             async def send(rest: AppendRequest) -> AppendResult:
                 return await self._append_and_notify(

@@ -88,6 +88,8 @@ class _Asked:
     new: dict[str, SetTimer] = field(default_factory=dict)
     repeated: dict[str, SetTimer] = field(default_factory=dict)
     imported: FiredTimers | None = None
+    is_repetition: bool = False
+    """A request with events has `repeated` timers only if some of its original events were stored."""
 
     def is_idle(self, stream: str, log: DecisionLog) -> bool:
         """Whether it surely changes nothing, so that the stream's record need not be decoded."""
@@ -96,7 +98,9 @@ class _Asked:
     def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
         if self.imported is not None:
             timers = timer_records.with_imported(timers, self.imported)
-        made = timer_records.was_set(timers, self.repeated.values()) if self.repeated else set()
+        made: set[str] = set()
+        if self.repeated:
+            made = timer_records.was_set(timers, self.repeated.values(), is_repetition=self.is_repetition)
         after = timer_records.cancelled(timers, dict.fromkeys(n for n in self.cancelled if n not in made))
         new = [timer for name, timer in self.new.items() if name not in made]
         return (
@@ -137,7 +141,7 @@ def _differs(timer: SetTimer, pending: StoredTimer, life: Life) -> bool:
 
 def _asked_in(request: AppendRequest) -> dict[str, _Asked]:
     """By stream, in the order of `timed_streams`."""
-    asked = {stream: _Asked() for stream in request.timer_streams()}
+    asked = {stream: _Asked(is_repetition=bool(request.parts)) for stream in request.timer_streams()}
     repeated = set(request.repeated_timers)
     for stream, name, _ in request.cancelled_timers:
         asked[stream].cancelled.append(name)

@@ -208,10 +208,10 @@ def life_of(timer: SetTimer) -> Life:
     return Life(key_of(timer.name), key_of(event_id), key_of(timer.due_us, timer.is_delay), HERE)
 
 
-def was_set(timers: StreamTimers, candidates: Iterable[SetTimer]) -> set[str]:
-    """The names of the candidates that are the newest timer of their name, pending or not. If the history
-    lacks a name, a timer of that name that has fired is taken for the same."""
-    fired, names = set(timers.fired), set()
+def was_set(timers: StreamTimers, candidates: Iterable[SetTimer], *, is_repetition: bool) -> set[str]:
+    """The names of the candidates that are the newest timer of their name, pending or not. In a known
+    repetition, a fired timer whose name the history lacks is taken for the same."""
+    fired, names = set(timers.fired if is_repetition else ()), set()
     for timer in candidates:
         new = life_of(timer)
         life = life_in(timers.history, new.name_key)

@@ -45,6 +45,8 @@ async def append_each_once(request: AppendRequest, send: Send, *, compress: bool
     An append has at most `STREAMS_MAX` parts. More events become several appends, unless the request has a
     condition, marks or timers: then it must stay atomic, and is sent as it is.
     """
+    if not request.parts:  # no stored event can show that an earlier batch has set some of the timers
+        return await _send_again(request, set(), send)
     parts = _one_event_each(request.parts, compress=compress)
     labels = _labels_of_each(request)
     if len(parts) > STREAMS_MAX and _is_conditional(request):
@@ -124,7 +126,7 @@ async def _append_missing(request: AppendRequest, send: Send, results: list[Appe
 
 
 async def _send_again(request: AppendRequest, owed: set[tuple[str, str]], send: Send) -> AppendResult:
-    """Send a request whose timers, except the `owed` ones, may have been set with its stored events."""
+    """Send a request whose timers, except the `owed` ones, may have been set by an earlier batch."""
     if repeated := tuple(each[:2] for each in request.timers if each[:2] not in owed):
         with suppress(UpgradeRequired):  # release 0.4 cannot tell
             return await send(request._replace(repeated_timers=repeated))

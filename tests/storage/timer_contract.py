@@ -225,6 +225,22 @@ class TimerContract:
         ]
         assert fired == ["fires", "idle"]
 
+    async def test_a_longer_batch_without_events_sets_only_its_new_timers(
+        self, api: Any, order: str
+    ) -> None:
+        made = [timer("fires", NOW), timer("stays")]
+        with batch_handler():
+            await api.append(order, [], timers=made)
+            await after_firing(api, order, "stays")
+            await api.append(order, [], timers=[*made, timer("new", NOW)])
+            await after_firing(api, order, "stays")
+            await api.append(order, [], timers=[timer("fires", NOW, "again")])
+        assert [each.json() for each in await after_firing(api, order, "stays")] == [
+            "fires",
+            "new",
+            "again",
+        ]
+
     async def test_merged_batches_make_only_the_missing_changes(self, api: Any, order: str) -> None:
         first, second = event(), event()
         with batch_handler():
