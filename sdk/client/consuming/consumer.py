@@ -45,6 +45,8 @@ VACANT_BEATS = 4
 """A group without holders for this many heartbeats has no members. A new coordinator assigns sooner."""
 RELEASE_BEATS = 3
 """For this many heartbeats, a rebuild waits until the members have released their partitions."""
+_START_CHECK_S = 2.0
+"""How long a member with `start="end"` looks for partitions without a position in an existing group."""
 LEAVING_S = 2.0
 """The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
@@ -311,12 +313,15 @@ class Consumer(Generic[_H]):
         options = self._options
         if options.start == "end":
             stored = await persist(partial(read_definition, self._access.store, options.group), self._stop)
-            if stored.filter is None:  # else a member has joined, and one partition must not delay all
-                workers = map(self._worker, range(self._partition_count))
-                storing = [worker.store_start(self._stop) for worker in workers]
-                for error in await asyncio.gather(*storing, return_exceptions=True):
-                    if error is not None:
-                        raise error
+            # A group with a filter can lack positions too, as after a deletion while it had members. But it
+            # usually has them, and an unavailable partition must not keep the member from the others.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if stored.filter is None else _START_CHECK_S):
+                    workers = map(self._worker, range(self._partition_count))
+                    storing = [worker.store_start(self._stop) for worker in workers]
+                    for error in await asyncio.gather(*storing, return_exceptions=True):
+                        if error is not None:
+                            raise error
         self._has_start = True
 
     async def _beat(self, check: FilterCheck) -> MemberShare:

@@ -30,12 +30,13 @@ from allsource.client import (
 )
 from allsource.client.consuming import consumer as consumer_module
 from allsource.client.consuming.claim import claim
-from allsource.client.consuming.consumer import Consumer
+from allsource.client.consuming.consumer import Consumer, has_start
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.partition_worker import AHEAD, PartitionWorker
 from allsource.node.consumer_groups import coordinator
-from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream
+from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream, stream_of_group
 from allsource.storage.model.partition import partition_of
+from allsource.storage.subscriptions.group_records import read_definition
 from allsource.testing.node import MemoryNode
 from tests.support.consumers import Running, until_parked
 from tests.support.nodes import Nodes, settings_in
@@ -550,6 +551,35 @@ async def test_the_end_is_stored_before_a_member_joins(client: Client) -> None:
         await append(client, range(5, 10))
         await until(lambda: len(handled) >= 5)
     assert sorted(handled) == list(range(5, 10))
+
+
+async def test_the_end_is_stored_before_a_member_joins_a_deleted_group_that_has_members(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.client.consuming.consumer._START_CHECK_S", None)
+    handled: list[int] = []
+
+    async def handle(event: Event, context: Context) -> None:
+        handled.append(event.json())
+
+    first, second = (client.consumer("g", start="end")(handle) for _ in range(2))
+    group = client.group("g")
+    async with Running() as running:
+        running.start(first)
+        await until(lambda: first.partitions)
+        await group.pause()
+        await until(lambda: not first.partitions)
+        await group.delete()
+        await group.pause()
+        async with client.subscribe(stream=stream_of_group("g")) as changes:
+            async for _ in changes:  # until the member creates the group again
+                if (await read_definition(client, "g")).filter is not None:
+                    break
+        running.start(second)
+        await until(lambda: has_start(second))
+        await append(client, range(20))
+        await group.resume()
+        await until(lambda: len(set(handled)) == 20)
 
 
 async def test_with_a_table_no_event_is_skipped_between_two_members(client: Client) -> None:
