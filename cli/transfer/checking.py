@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterable
 from contextlib import aclosing, suppress
 from functools import partial
+from typing import NamedTuple
 
 from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.records import Place, Record
@@ -20,7 +21,8 @@ from allsource.cli.transfer.completeness import Completeness
 from allsource.cli.transfer.destination import CALL_S, Destination, Head, at_line
 from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.lines import Stored, header_in, section_end_in
-from allsource.client import AccessDenied, InvalidRequest
+from allsource.cli.transfer.timers import check_timer_line
+from allsource.client import AccessDenied, Event, InvalidRequest, NewEvent
 from allsource.storage.concurrency.tasks import for_each
 from allsource.storage.model.errors import Rejected
 from allsource.storage.model.events import event_too_large
@@ -40,8 +42,42 @@ _LATE_EVENT = (
     " this event into a file of its own, repeat the import, and then import that file with --new-times and"
     f" without --sort. {_OTHER_OPTIONS}"
 )
-_DOUBTFUL = struct.Struct("<16s3q")
-"""An event's id, time and place."""
+_CHANGED_IDS = (
+    "stream {stream!r} has this event under another id, so --sort would store it twice. Since the earlier"
+    " import, the input has gained, lost or changed an earlier event of the stream. Put those events back"
+    " as they were, repeat the import, and then import the added ones from a file of their own, with"
+    f" --new-times and without --sort. {_OTHER_OPTIONS}"
+)
+_DOUBTFUL = struct.Struct("<16s4q")
+
+
+class _Doubtful(NamedTuple):
+    """An event of the input, as `_DOUBTFUL` packs it."""
+
+    id: bytes
+    content: int
+    time_us: int
+    line: int
+    item: int
+
+    @property
+    def place(self) -> Place:
+        return Place(self.line, self.item)
+
+
+class _Others(NamedTuple):
+    """The times of a stream's newest events with derived ids that the input lacks."""
+
+    by_content: dict[int, int]
+    erased_us: int
+
+    def may_hold(self, event: _Doubtful) -> bool:
+        """Whether one of them can be this event. It has kept its time, or got a later one."""
+        return self.by_content.get(event.content, -1) >= event.time_us or self.erased_us >= event.time_us
+
+
+def _content_of(event: Event | NewEvent) -> int:
+    return hash((event.type, event.data, event.metadata))
 
 
 class TimeDecreases(InvalidRequest):
@@ -153,6 +189,7 @@ class InputCheck:
             if not self._is_partial:
                 completeness.section_end(end)
         elif reader.is_timer(fields, in_export=self._in_export):
+            check_timer_line(record)
             completeness.timer()
         elif reader.is_deletion(fields, in_export=self._in_export):
             reader.read_deletion(record, fields)
@@ -174,7 +211,7 @@ class InputCheck:
             self._doubt(item)
 
     def _doubt(self, item: Stored) -> None:
-        packed = _DOUBTFUL.pack(item.event.id, item.timestamp_us, *item.place)
+        packed = _DOUBTFUL.pack(item.event.id, _content_of(item.event), item.timestamp_us, *item.place)
         self._doubtful.setdefault(item.stream, bytearray()).extend(packed)
 
     def _add_time(self, item: Stored) -> None:
@@ -205,44 +242,57 @@ class InputCheck:
     async def _check_stream(self, destination: Destination, stream: str) -> None:
         """Check the first doubtful event that the stream lacks. If the stream may have lost that event, or
         the user cannot read it, the cluster decides later."""
-        doubtful = list(_DOUBTFUL.iter_unpack(self._doubtful[stream]))
+        doubtful = list(map(_Doubtful._make, _DOUBTFUL.iter_unpack(self._doubtful[stream])))
         try:
             if (head := await destination.head(stream)) is None:
                 return
-            found, other_us = await _search(destination, stream, head, [id_ for id_, *_ in doubtful])
+            found, others = await _search(destination, stream, head, doubtful)
         except AccessDenied:
             return
         has_lost = head.first_version > 1
         start = max(found, default=0) if has_lost else 0
-        missing = next((index for index in range(start, len(doubtful)) if index not in found), None)
-        if missing is None:
+        missing = [doubtful[index] for index in range(start, len(doubtful)) if index not in found]
+        if not missing:
             return
-        event_id, time_us, line, item = doubtful[missing]
-        place, is_chained = Place(line, item), _is_derived(event_id) and not self._in_export
-        if self._is_sorted and is_chained and other_us > time_us:
-            raise at_line(place, InvalidRequest(_LATE_EVENT.format(stream=stream)))
+        if self._is_sorted and not self._in_export:
+            _check_ids_are_unchanged(stream, missing, others, may_be_lost=has_lost and not found)
         if self._newest and (found or not has_lost):
             partition = partition_of(stream, len(self._newest))
             try:
-                time_of_append(partition, time_us, self._newest[partition], self._latest_us)
+                time_of_append(partition, missing[0].time_us, self._newest[partition], self._latest_us)
             except InvalidRequest as error:
-                raise at_line(place, error) from None
+                raise at_line(missing[0].place, error) from None
+
+
+def _check_ids_are_unchanged(
+    stream: str, missing: list[_Doubtful], others: _Others, *, may_be_lost: bool
+) -> None:
+    """Raise `InvalidRequest` if the stream may have one of the `missing` events under another derived id.
+    With `may_be_lost`, the first of them may be deleted ones and not late ones, so none is called late."""
+    again = next((each for each in missing if _is_derived(each.id) and others.may_hold(each)), None)
+    if again is None:
+        return
+    if may_be_lost or again is missing[0]:
+        raise at_line(again.place, InvalidRequest(_CHANGED_IDS.format(stream=stream)))
+    raise at_line(missing[0].place, InvalidRequest(_LATE_EVENT.format(stream=stream)))
 
 
 async def _search(
-    destination: Destination, stream: str, head: Head, ids: list[bytes]
-) -> tuple[set[int], int]:
-    """The indexes of the ids that the stream has. If one is missing, also the time of the stream's newest
-    event with another derived id, or 0."""
-    wanted = {event_id: index for index, event_id in enumerate(ids)}
+    destination: Destination, stream: str, head: Head, doubtful: list[_Doubtful]
+) -> tuple[set[int], _Others]:
+    """The indexes of the events whose ids the stream has. If one is missing, also the stream's other events
+    that could be among them."""
+    wanted = {each.id: index for index, each in enumerate(doubtful)}
     found: set[int] = set()
-    other_us = 0
+    by_content, erased_us = {each.content: -1 for each in doubtful}, -1
     async with aclosing(destination.events(stream, head.first_version, head.version)) as events:
         async for event in events:
             if event.id in wanted:
                 found.add(wanted[event.id])
-            elif _is_derived(event.id):
-                other_us = event.timestamp_us
-            if len(found) == len(ids):
+            elif _is_derived(event.id) and event.erased:
+                erased_us = event.timestamp_us
+            elif _is_derived(event.id) and (content := _content_of(event)) in by_content:
+                by_content[content] = event.timestamp_us
+            if len(found) == len(doubtful):
                 break
-    return found, other_us
+    return found, _Others(by_content, erased_us)

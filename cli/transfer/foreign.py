@@ -23,9 +23,9 @@ _UNITS = ((10**8, 10**6), (10**11, 10**3), (10**14, 1), (10**17, Decimal("0.001"
 in that unit, and the microseconds in it. Each covers the years 1973 to 5138."""
 _DIGIT_FORMATS = {
     12: ("%Y%m%d%H%M", "%d%m%Y%H%M", "%m%d%Y%H%M", "%y%m%d%H%M%S"),
-    14: ("%Y%m%d%H%M%S",),
+    14: ("%Y%m%d%H%M%S", "%d%m%Y%H%M%S", "%m%d%Y%H%M%S"),
     15: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
-    17: ("%Y%m%d%H%M%S%f",),
+    17: ("%Y%m%d%H%M%S%f", "%d%m%Y%H%M%S%f", "%m%d%Y%H%M%S%f"),
     18: ("%Y%m%d%H%M%S%f", "%y%m%d%H%M%S%f"),
 }
 """By their length, the dates without separators that resemble a Unix time."""
@@ -106,7 +106,7 @@ def _zone_name(text: str, time_format: str) -> str:
 
 
 def _date_format_of(text: str) -> str | None:
-    """The format in which these digits are a date. No Unix time from 1980 to 2500 is taken for one."""
+    """The format in which these digits are a date. No Unix time from 1980 to 2280 is taken for one."""
     if not text.isdigit() or text >= "315":
         return None
     for time_format in _DIGIT_FORMATS.get(len(text), ()):

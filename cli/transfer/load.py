@@ -184,15 +184,15 @@ def load(  # noqa: PLR0913, PLR0917
         encoding=encoding,
         names=FieldNames(paths, time_format) if paths else None,
     )
-    with _opened(file) as opened:
-        try:
+    try:
+        with _opened(file) as opened:
             run_loop(command.run(target, opened))
-        except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
-            so_far = f" (so far: {command.summary()})" if command.has_begun else ""
-            raise click.ClickException(error.message + so_far) from None
-        finally:
-            command.close()
-            command.report_versions()
+    except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
+        so_far = f" (so far: {command.summary()})" if command.has_begun else ""
+        raise click.ClickException(error.message + so_far) from None
+    finally:
+        command.close()
+        command.report_versions()
     say(command.summary())
     if (missing := command.missing()) and not skip_deleted:
         raise click.ClickException(missing)

@@ -201,6 +201,11 @@ def _timer_in(record: Record) -> PendingTimer:
     return PendingTimer(line.stream, line.name, due_us, event, labels_of("labels", line.labels))
 
 
+def check_timer_line(record: Record) -> None:
+    """Raise `InvalidRequest` if `InputTimers.add` cannot read the line."""
+    (_ended_in if "ended_timers" in fields_of(record) else _timer_in)(record)
+
+
 class InputTimers:
     """Collects the timer lines of one export, or of other input, and sets the timers at its end."""
 

@@ -120,6 +120,42 @@ def test_a_late_row_in_a_sorted_file_that_has_grown_is_imported_on_its_own(cli, 
     assert len(cli.events()) == 3
 
 
+def test_a_row_before_a_stored_one_of_the_same_time_is_late(cli):
+    stored, added = rows(5), rows(5).replace(b"xxx", b"new")
+    assert cli.load(stored, *BY_FIELDS, "--sort")[0] == 0
+    status, printed = cli.load(added + stored, *BY_FIELDS, "--sort")
+    assert (status, "line 1" in printed, len(cli.events())) == (1, True, 1)
+    assert cli.load(added, *BY_FIELDS, "--sort")[0] == 0, "another file may continue at the same time"
+
+
+def test_a_sorted_file_can_grow_after_its_late_row_was_imported(cli):
+    assert cli.load(rows(1, 5), *BY_FIELDS, "--sort")[0] == 0
+    assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
+    assert cli.load(rows(1, 5, 6, 7), *BY_FIELDS, "--sort", "--new-times") == (
+        0,
+        "2 events imported, 2 were there already\n",
+    )
+
+
+def test_a_truncated_row_is_not_called_late(cli):
+    assert cli.load(rows(1, 5, 6), *BY_FIELDS, "--sort")[0] == 0
+    with cli.node.blocking_client() as client:
+        client.truncate("s", before=2)
+    status, printed = cli.load(rows(1, 5, 6, 3), *BY_FIELDS, "--sort")
+    assert (status, "line 2" in printed, "under another id" in printed) == (1, True, True)
+    assert cli.load(rows(1, 5, 6), *BY_FIELDS, "--sort", "--skip-deleted")[0] == 0
+    assert cli.load(rows(3), *BY_FIELDS, "--new-times")[0] == 0
+    assert len(cli.events()) == 3
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_an_unreadable_timer_in_the_last_line_changes_nothing(cli):
+    events = lines(*[{"stream": "s", "type": "T", "data": "x" * 100}] * 50)
+    timer = lines({"timer": {"stream": "s", "name": "a", "due": "soon", "event": {}}})
+    status, printed = cli.load(events + timer)
+    assert (status, "line 51" in printed, cli.events()) == (1, True, [])
+
+
 def test_a_sorted_import_that_the_cluster_stops_is_finished_with_new_times(cli):
     with cli.node.blocking_client() as client:
         client.append("{s}gone", NewEvent.json("T"))
@@ -225,7 +261,15 @@ def test_an_ambiguous_or_impossible_time_is_rejected(raw):
 
 
 @pytest.mark.parametrize(
-    "digits", ["202103040506", "150320210506", "210304050607", "20210304050607", "20210304050607000"]
+    "digits",
+    [
+        "202103040506",
+        "150320210506",
+        "210304050607",
+        "20210304050607",
+        "20210304050607000",
+        "15032021050607",
+    ],
 )
 def test_digits_that_can_be_a_date_need_the_format_that_the_error_names(cli, digits):
     text = lines(event(0, timestamp=int(digits)))
