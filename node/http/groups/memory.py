@@ -1,13 +1,14 @@
 """Charges the events that hosted members have prefetched to the HTTP memory budget.
 
 A page is charged from its arrival until its last event is handled or its partition is released. A page
-that does not fit is discarded, and read again when there is room. Members read ahead only while a quarter
-of the budget is in use, so that slow workers leave room for the next page of others.
+that does not fit is discarded, and read again when there is room. Slow workers must leave room for the next
+page of others, so there are three thresholds: members read ahead until an eighth of the budget is in use,
+take a partition's first page until they hold a quarter, and start an ordered read until they hold half.
 
 No member may wait for memory that only its own progress frees. So a member without a page may always keep
 one. An ordered member needs a page of every partition before it delivers anything, and therefore waits only
-while it has none. Members are charged at most half of the budget even then, because the requests that
-settle their events need the rest.
+while it has none. Members are charged at most three eighths of the budget even then, because subscriptions
+stop at half of it, and the requests that settle events need the rest.
 """
 
 from __future__ import annotations
@@ -45,13 +46,22 @@ class MemberMemory(ConnectionContext):
 
     def hold_ahead(self, more: int) -> None:
         self._held += more
-        charged = min(self._held, self._budget.bytes_max // 2)
+        charged = min(self._held, self._budget.bytes_max * 3 // 8)
         self._budget.change(charged - self._charged)
         self._charged = charged
 
-    def has_room(self, *, reads_ahead: bool = False) -> bool:
-        """Whether a member may keep another page."""
-        return self._budget.total < self._budget.bytes_max // (4 if reads_ahead else 2)
+    def has_room(self, *, reads_ahead: bool) -> bool:
+        """Whether an unordered member may keep another page."""
+        total, bytes_max = self._budget.total, self._budget.bytes_max
+        return (
+            total < bytes_max // 8
+            if reads_ahead
+            else total < bytes_max // 2 and self._held < bytes_max // 4
+        )
+
+    def has_room_for_ordered(self) -> bool:
+        """Whether an ordered member may start to read."""
+        return max(self._budget.total, self._held) < self._budget.bytes_max // 2
 
 
 class MemberFeed(ServiceFeed):
@@ -118,7 +128,7 @@ class MemberFeed(ServiceFeed):
     def _has_room_for(self, partition: int) -> bool:
         has_pages = any(self._pages.values())
         if self._needs_all_partitions:
-            return has_pages or self.memory.has_room()
+            return has_pages or self.memory.has_room_for_ordered()
         if self.memory.has_room(reads_ahead=bool(self._pages.get(partition))):
             return True
         is_next = next(iter(self._waiting.values()), partition) == partition

@@ -666,6 +666,22 @@ async def test_a_member_holds_one_page_at_a_time_while_the_budget_is_used_up(htt
     assert sorted(taken, key=lambda value: value.split()[0]) == sorted(values)
 
 
+async def test_slow_workers_leave_room_for_subscriptions_and_ordered_members(node, http, client, budget):
+    budget.bytes_max = 8 << 20
+    for number in range(40):
+        await fill(client, f"large-{number}", "x" * 600_000)
+    await fill(client, "small", "small")
+    async with aiohttp.ClientSession(node.http, headers={"Authorization": f"Bearer {node.secret}"}) as slow:
+        for members in ("/v1/groups/a/members", "/v1/groups/b/members"):
+            joined = await call(slow, "POST", members, {"prefixes": ["large-"], "lease_ms": 600_000})
+            while not (await call(slow, "POST", f"{members}/{joined['member']}/fetch"))["batch"]:
+                pass
+    await until_charged(budget, lambda total: total >= budget.bytes_max // 4)
+    ordered = await join(http, ordered=True)
+    assert await ordered.take(1) == ["small"]
+    assert not budget.is_under_pressure
+
+
 async def test_an_ordered_member_waits_for_memory_only_while_it_holds_none(http, client, budget):
     budget.change(budget.bytes_max // 2)
     for stream in STREAMS:
