@@ -52,6 +52,8 @@ class TimerFiring:
 
     def wake(self) -> None:
         """Look for timers that are due, because some were set."""
+        if self._task is not None and (self._task.done() or self._task.get_loop().is_closed()):
+            self._task, self._changed = None, asyncio.Event()  # it has ended with its event loop
         self._changed.set()
         if self._is_open and self._task is None:
             work = keep_running(self._repeat, "firing timers")

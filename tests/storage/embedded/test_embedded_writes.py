@@ -355,6 +355,22 @@ def test_a_write_from_another_loop_fails_at_once_and_stores_nothing(disk):
             own.run(events.__aexit__(None, None, None))
 
 
+def test_timers_fire_after_the_loop_that_set_the_first_one_has_ended():
+    events = asyncio.run(open_repository("memory://").__aenter__())
+
+    async def set_timer(name, delay):
+        await events.append("s", [], timers=[Timer(name, delay, NewEvent.json("Due"))])
+
+    async def fire():
+        await set_timer("now", timedelta(0))
+        async with asyncio.timeout(DEADLINE_S), events.subscribe(stream="s") as fired:
+            await anext(aiter(fired))
+        await events.__aexit__(None, None, None)
+
+    asyncio.run(set_timer("later", timedelta(days=1)))
+    asyncio.run(fire())
+
+
 def test_loops_can_take_turns_with_a_store_that_needs_no_sync():
     async def append_three():
         await asyncio.gather(*[events.append("a", NewEvent.json("T")) for _ in range(3)])
