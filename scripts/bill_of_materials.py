@@ -77,8 +77,8 @@ def licence_of(name: str) -> str:
     """The licence of an installed package, in the form that `Material` uses."""
     metadata = distribution(name).metadata
     text = (
-        metadata["License-Expression"]
-        or metadata["License"]
+        metadata.get("License-Expression")
+        or metadata.get("License")
         or _BY_PACKAGE.get(canonicalize_name(name), "")
     )
     try:

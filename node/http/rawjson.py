@@ -24,27 +24,20 @@ from __future__ import annotations
 import codecs
 import json
 import re
-import sys
 import threading
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from itertools import accumulate
 from typing import Any, TypeVar
 
 import msgspec
 
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import too_many_events
-from allsource.storage.model.json_text import check_utf8
+from allsource.storage.model.json_text import check_utf8, limit_depth
 
 DEPTH_HEADROOM = 300
 """Python 3.11 lets C code recurse about a thousand levels, including Python frames (3.13 about ten
 thousand). Input must leave this many levels unused, so that every path can output it again."""
-
-DEPTH_MAX = 10_000
-"""From Python 3.14 on, only the size of a thread's stack limits recursion, so the depth is counted."""
-_SQUARE = bytes.maketrans(b"{}", b"[]")
-_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
 
 SURROGATES_MAX = 10_000
 """The limit on surrogate escapes in a text that has a lone one. Each takes a microsecond."""
@@ -211,21 +204,10 @@ def check_json(text: bytes) -> None:
 
 def check_depth(value: bytes) -> None:
     """Raise `RecursionError` if a value that is JSON leaves less than `DEPTH_HEADROOM` levels, or is deeper
-    than `DEPTH_MAX`."""
-    containers = value.count(b"[") + value.count(b"{")
-    if containers > DEPTH_HEADROOM:
+    than `json_text.DEPTH_MAX`."""
+    if value.count(b"[") + value.count(b"{") > DEPTH_HEADROOM:
         _decode(b"[" * DEPTH_HEADROOM + value + b"]" * DEPTH_HEADROOM, _skip)
-    if containers > DEPTH_MAX and sys.version_info >= (3, 14) and is_too_deep(value):
-        raise RecursionError
-
-
-def is_too_deep(value: bytes) -> bool:
-    """Whether a value that is JSON is deeper than `DEPTH_MAX`. To stay fast, it measures the depth only at
-    every thousandth bracket, so up to 500 more levels can pass."""
-    marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_SQUARE, _NOT_STRUCTURE)
-    brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside strings
-    steps = (2 * brackets.count(b"[", at, at + 1000) - 1000 for at in range(0, len(brackets), 1000))
-    return any(depth > DEPTH_MAX for depth in accumulate(steps))
+        limit_depth(value)
 
 
 @lru_cache(maxsize=8)

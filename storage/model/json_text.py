@@ -10,10 +10,11 @@ from __future__ import annotations
 import codecs
 import json
 import re
+import sys
 from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import filterfalse
+from itertools import accumulate, filterfalse
 from math import isfinite
 from typing import Any, NoReturn
 
@@ -27,6 +28,12 @@ _AROUND_SHOWN = 30
 """How many characters an error message shows on each side of the error."""
 _UTF8_STEP = 64 << 10
 
+DEPTH_MAX = 10_000
+"""From Python 3.14 on, only the size of a thread's stack limits recursion, so the depth is counted."""
+_COUNTS_DEPTH = sys.version_info >= (3, 14)
+_SQUARE = bytes.maketrans(b"{}", b"[]")
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
+
 
 def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes:
     """A Python value as compact JSON in UTF-8. Raises `InvalidRequest`, which calls the value `what`.
@@ -36,6 +43,8 @@ def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes
     """
     try:
         raw = _encode_quickly(value)  # it rejects cycles, but accepts types that JSON lacks
+        if len(raw) > DEPTH_MAX:
+            limit_depth(raw)
         if _is_plain(value):
             return raw
     except (TypeError, ValueError, OverflowError, RecursionError):
@@ -46,6 +55,7 @@ def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes
         if lenient:
             with suppress(InvalidRequest, TypeError, ValueError, RecursionError):
                 raw = _encode_leniently(value)
+                limit_depth(raw)
                 parse_json(raw, what)
                 if compat.tolerates("json_values"):
                     return raw
@@ -75,6 +85,7 @@ def _encode_leniently(value: Any) -> bytes:
 def _encode_strictly(value: Any, what: str) -> bytes:
     try:
         raw = _encode(value).encode()
+        limit_depth(raw)
     except UnicodeEncodeError:
         raise InvalidRequest(f"{what} is not JSON: a string holds an unpaired surrogate") from None
     except RecursionError:
@@ -138,6 +149,21 @@ def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
         _skip(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         _parse(raw, what, _LENIENT, first_line)  # locates the error, and accepts escaped lone surrogates
+
+
+def limit_depth(value: bytes) -> None:
+    """Raise `RecursionError` for JSON that is deeper than `DEPTH_MAX`, as Python itself does until 3.13."""
+    if _COUNTS_DEPTH and value.count(b"[") + value.count(b"{") > DEPTH_MAX and is_too_deep(value):
+        raise RecursionError
+
+
+def is_too_deep(value: bytes) -> bool:
+    """Whether a value that is JSON is deeper than `DEPTH_MAX`. To stay fast, it measures the depth only at
+    every thousandth bracket, so up to 500 more levels can pass."""
+    marks = value.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_SQUARE, _NOT_STRUCTURE)
+    brackets = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # those outside strings
+    steps = (2 * brackets.count(b"[", at, at + 1000) - 1000 for at in range(0, len(brackets), 1000))
+    return any(depth > DEPTH_MAX for depth in accumulate(steps))
 
 
 def all_json(texts: Sequence[bytes]) -> bool:

@@ -142,6 +142,8 @@ def is_time(text: str) -> bool:
     if match is None:
         return False
     date, minute, second, _, zone = match.groups()
+    if minute >= "24":  # Python 3.14 reads 24:00 as the end of the day
+        return False
     is_leap = second == "60"
     try:
         moment = datetime.fromisoformat(f"{date}T{minute}:{'59' if is_leap else second}{zone.upper()}")

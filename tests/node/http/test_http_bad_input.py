@@ -18,7 +18,7 @@ from allsource.node.http import rawjson
 from allsource.node.http.app import Health, make_app
 from allsource.node.http.errors import retry_after_s
 from allsource.node.http.json_bodies import one_stream
-from allsource.storage.model import errors
+from allsource.storage.model import errors, json_text
 from allsource.storage.model.errors import InvalidRequest
 from tests.toy_service import ToyService
 
@@ -131,7 +131,7 @@ def first_refused() -> int:
     ids=["at the limit", "brackets in keys", "escaped backslashes", "brackets in strings", "wide"],
 )
 def test_depth_is_counted_outside_strings(value: bytes, is_too_deep: bool) -> None:
-    assert rawjson.is_too_deep(value) == is_too_deep
+    assert json_text.is_too_deep(value) == is_too_deep
 
 
 async def test_json_nested_too_deeply(service: ToyService) -> None:
@@ -140,7 +140,7 @@ async def test_json_nested_too_deeply(service: ToyService) -> None:
         service, limits=limits, health=Health(metrics_render=lambda: (b"", "text/plain"), readiness=list)
     )
     first = first_refused()
-    assert 500 < first <= rawjson.DEPTH_MAX + 1000
+    assert 500 < first <= json_text.DEPTH_MAX + 1000
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as http:
         for levels in (first + rawjson.DEPTH_HEADROOM // 2, 2 * first, 1_000_000):
             answer = await http.post("/v1/streams/s/events", data=BytesIO(nested(levels)))
