@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import gc
-import os
 import signal
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 
 import pytest
-
-from allsource.cli.control import ports
 
 pytest_plugins = ["tests.tiers"]
 pytest.register_assert_rewrite("tests.support")
@@ -44,19 +41,6 @@ def _survivors_frozen() -> None:
     takes seconds late in a run, which costs time and makes in-process nodes miss their heartbeats."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(autouse=True, scope="session")
-def _ports_of_this_worker() -> Iterator[None]:
-    """Give each xdist worker its own ports. A port looks free while its node is starting or down, so
-    another worker could otherwise take it. They come in blocks, because `processes` needs consecutive
-    ports."""
-    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % workers
-    is_free = ports._is_free
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ports, "_is_free", lambda port: port // 128 % workers == worker and is_free(port))
-        yield
 
 
 @pytest.hookimpl(trylast=True)  # after the terminal reporter's hook

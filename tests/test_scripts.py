@@ -238,11 +238,11 @@ def test_each_stage_can_fail_a_full_run_and_the_others_still_run(checkout: Check
     tool, _, arguments = stages()[failing].partition(" ")
     environment = ".venv-newest" if failing == "newest" else ".venv"
     with (checkout.root / environment / "bin" / tool).open("a") as script:
-        script.write(f'[ "$*" != "{arguments}" ] || {{ echo "FAILED a.py::test_b - why"; exit 1; }}\n')
+        script.write(f'[ "$*" != "{arguments}" ] || {{ echo "FAILED a.py::test[b c] - why"; exit 1; }}\n')
     done = checkout.run("test", python, "--full")
     assert (done.returncode, commands(done)) == (1, list(stages().values()))
     assert [stage for stage, result in results(done).items() if result != "passed"] == [failing]
-    assert "FAILED\n    a.py::test_b\n" in done.stderr
+    assert "FAILED\n    a.py::test[b c]\n" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -257,6 +257,12 @@ def test_a_stage_runs_alone_by_name(checkout: Checkout, names: list[str], parts:
     done = checkout.run("test", checkout.python(), *(word for name in names for word in ("--stage", name)))
     assert (done.returncode, list(results(done))) == (0, parts)
     assert commands(done) == [stages()[part] for part in parts if part != "build"]
+
+
+def test_a_run_that_skips_all_its_stages_fails(checkout: Checkout) -> None:
+    (checkout.root / "scripts/compile").write_text("#!/bin/sh\nexit 3\n")
+    done = checkout.run("test", checkout.python(), "--stage", "compiled")
+    assert (done.returncode, list(results(done))) == (1, ["build", "compiled"])
 
 
 @pytest.mark.parametrize("arguments", [["--stage"], ["--stage", "units"], ["--stage", "unit", "-x"]])
