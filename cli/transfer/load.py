@@ -503,8 +503,6 @@ class Import:
         self._is_own = header is not None and is_export_of(header, view.get("founding_id", ""))
         timers = InputTimers(in_export=header is not None, partial=self._partial)
         part = _Part(header, storing, InputStreams(keeps_all=storing.renumbers), whole, timers)
-        if header is not None and self._orders:
-            part.order = CausalOrder(header.partitions, partitions)
         if header is not None and self._uses_marks and other_bytes(header) == record.text + b"\n":
             part.size = len(record.text) + 1
             part.mark = _ImportMark(client, header.export, partitions)
@@ -513,6 +511,8 @@ class Import:
                 await asyncio.gather(*map(storing.deleted.load, range(partitions)))
             ):
                 part.mark = part.imported = None  # any stream may have lost events
+        if header is not None and self._orders:
+            part.order = CausalOrder(header.partitions, partitions)
         return part
 
     def _read(self, record: Record, fields: Fields, part: _Part) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator
+from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -120,7 +121,7 @@ async def exported(target: Target, path: Path, **what: Any) -> int:
 async def imported(target: Target, path: Path, *, behind: bool = False, again: bool = False) -> str:
     """Import a file as the command does, and return its message."""
     command = Import(behind=behind, again=again)
-    with path.open("rb") as file:
+    with closing(command), path.open("rb") as file:
         await command.run(target, file)
     return command.summary()
 
