@@ -66,14 +66,33 @@ def placed(history: bytes, place: Place) -> bytes:
     return history.replace(_PACKED_HERE, _PLACE.pack(*place))
 
 
-def with_lives(history: bytes, new: Sequence[Life]) -> tuple[bytes, Life | None]:
-    """The history with rows that replace those of their names, and the newest row that no longer fits."""
+def with_lives(history: bytes, new: Sequence[Life]) -> tuple[bytes, bytes, Life | None]:
+    """The history with rows that replace those of their names, the rows of the timers that it no longer
+    has, and the newest row that no longer fits."""
+    replaced = []
     for life in new:
         if (at := _offset_of(history, life.name_key)) >= 0:
+            if not history.startswith(setting_of(life), at):
+                replaced.append(history[at : at + _ROW.size])
             history = history[:at] + history[at + _ROW.size :]
-    history += packed(new[-HISTORY_MAX - 1 :])
-    excess = len(history) - HISTORY_MAX * _ROW.size
-    return (history[excess:], _life_at(history, excess - _ROW.size)) if excess > 0 else (history, None)
+    history += packed(new)
+    excess = max(0, len(history) - HISTORY_MAX * _ROW.size)
+    dropped = _life_at(history, excess - _ROW.size) if excess else None
+    return history[excess:], history[:excess] + b"".join(replaced), dropped
+
+
+def setting_of(life: Life) -> bytes:
+    """The three keys that identify its timer."""
+    return life.name_key + life.id_key + life.due_key
+
+
+def settings_in(history: bytes) -> list[bytes]:
+    """The `setting_of` each row in which it is known."""
+    return [
+        history[at : at + 3 * KEY_BYTES]
+        for at in range(0, len(history), _ROW.size)
+        if not history.startswith(_NO_KEY, at + KEY_BYTES)
+    ]
 
 
 def _offset_of(history: bytes, name_key: bytes) -> int:

@@ -19,8 +19,9 @@ they are still pending. So a firing and a cancellation are ordered like any two 
 them takes effect (RULES.md rule 46).
 
 Scavenging removes superseded records, so each record also has a *history*: where the newest timer of each
-name was set, and where and how it ended. A retry and a restore consult it. Release 0.4 ignores the history,
-and writes records without one.
+name was set, and where and how it ended. A retry and a restore consult it. A timer that leaves the history
+leaves a digest, by which a repeated batch still recognizes it. Release 0.4 ignores both, and writes records
+without them.
 """
 
 from __future__ import annotations
@@ -42,10 +43,11 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
-from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in
+from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in, setting_of, settings_in
 from allsource.storage.model.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
+    HISTORY_MAX,
     KEY_BYTES,
     TIMER_BYTES_MAX,
     TIMERS_MAX,
@@ -92,6 +94,11 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The names that changed last (`timer_history`)."""
     history_after: Place = HERE
     """The history has every name that changed after this place."""
+    former: bytes = b""
+    """The digests of the last timers that left the history, oldest first. They outlast a deletion."""
+
+
+_FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
 
 
 def listed(stream: str, timers: Iterable[StoredTimer]) -> list[PendingTimer]:
@@ -209,20 +216,35 @@ def life_of(timer: SetTimer) -> Life:
 
 
 def was_set(timers: StreamTimers, candidates: Iterable[SetTimer], *, is_repetition: bool) -> set[str]:
-    """The names of the candidates that are the newest timer of their name, pending or not. In a known
+    """The names of the candidates that the stream remembers, pending or not. In a known
     repetition, a fired timer whose name the history lacks is taken for the same."""
     fired, names = set(timers.fired if is_repetition else ()), set()
     for timer in candidates:
         new = life_of(timer)
         life = life_in(timers.history, new.name_key)
         is_same = (life.id_key, life.due_key) == (new.id_key, new.due_key)
-        if is_same or (not life.id_key and new.name_key in fired):
+        is_former = _digest_of(setting_of(new)) in timers.former
+        if is_same or is_former or (not life.id_key and new.name_key in fired):
             names.add(timer.name)
     return names
 
 
-def _with_lives(timers: StreamTimers, new: Sequence[Life]) -> StreamTimers:
-    history, dropped = timer_history.with_lives(timers.history, new)
+def _digest_of(setting: bytes) -> bytes:
+    return blake2b(setting, digest_size=KEY_BYTES).digest()
+
+
+def _with_former(timers: StreamTimers, settings: Sequence[bytes], count: int) -> StreamTimers:
+    """The timers with further `former` ones. Each record stores them again, so they exceed `HISTORY_MAX`
+    only in a stream that has had more timers at once; it has `count` now."""
+    if not settings:
+        return timers
+    size = max(KEY_BYTES * (TIMERS_MAX if count > HISTORY_MAX else HISTORY_MAX), len(timers.former))
+    return replace(timers, former=(timers.former + b"".join(map(_digest_of, settings)))[-size:])
+
+
+def _with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
+    history, left, dropped = timer_history.with_lives(timers.history, new)
+    timers = _with_former(timers, settings_in(left), count)
     if dropped is None:
         return replace(timers, history=history)
     last = dropped.set_at if dropped.ended_at == NOWHERE else dropped.ended_at
@@ -234,6 +256,12 @@ def without_history(timers: StreamTimers) -> StreamTimers:
     return replace(timers, history=b"", history_after=HERE)
 
 
+def _retiring_history(timers: StreamTimers) -> StreamTimers:
+    """`without_history`, whose timers become `former` ones."""
+    new = [each for each in settings_in(timers.history) if _digest_of(each) not in timers.former]
+    return without_history(_with_former(timers, new, TIMERS_MAX))
+
+
 def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = False) -> StreamTimers:
     """The timers after those that are pending with these names have fired or were cancelled."""
     keys = [key_of(timer.name) for timer in timers.pending if timer.name in names] if names else []
@@ -243,7 +271,7 @@ def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = Fa
     if has_fired:
         timers = replace(timers, fired=(*timers.fired, *keys)[-FIRED_MAX:])
     pending = [timer for timer in timers.pending if timer.name not in names]
-    return _with_pending(_with_lives(timers, ended), pending)
+    return _with_pending(_with_lives(timers, ended, len(timers.pending)), pending)
 
 
 def cancelled(timers: StreamTimers, names: Collection[str]) -> StreamTimers | Rejected:
@@ -274,7 +302,9 @@ def with_set(timers: StreamTimers, new: Sequence[SetTimer], now_us: int) -> Stre
     fired = tuple(key for key in timers.fired if key not in keys)
     queued_us = min(timers.queued_us or now_us, now_us)
     pending.sort(key=attrgetter("due_us"))
-    return _with_pending(replace(_with_lives(timers, lives), fired=fired, queued_us=queued_us), pending)
+    return _with_pending(
+        replace(_with_lives(timers, lives, len(pending)), fired=fired, queued_us=queued_us), pending
+    )
 
 
 def _stored(timer: SetTimer, revision: int, now_us: int) -> StoredTimer:
@@ -316,7 +346,7 @@ def fired(timers: StreamTimers, event_ids: Collection[bytes]) -> StreamTimers | 
 def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     """The timers that remain after a deletion of their stream's events."""
     if command.cancels_timers and (timers.pending or timers.fired or timers.history):
-        return _with_pending(replace(without_history(timers), fired=()), ())
+        return _with_pending(replace(_retiring_history(timers), fired=()), ())
     if labels := set(command.timer_labels):
         return _ended(timers, {each.name for each in timers.pending if labels.issubset(each.labels)})
     return timers
@@ -350,7 +380,7 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
         if name not in pending:
             lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in has_fired)
     return replace(
-        without_history(timers),
+        _retiring_history(timers),
         fired=tuple(fired[-FIRED_MAX:]),
         history=timer_history.packed(lives.values()),
     )
@@ -410,7 +440,7 @@ def _records_of(every: Sequence[StreamTimers]) -> tuple[TimerRecord, ...] | TooL
     contents = list(map(pack, every))
     room = 2 * TIMER_BYTES_MAX - _MARKS_BYTES * len(every)
     if sum(map(len, contents)) > room:
-        contents = [pack(msgspec.structs.astuple(timers)[:-2]) for timers in every]
+        contents = [pack(msgspec.structs.astuple(timers)[:_FIELDS_BEFORE_HISTORY]) for timers in every]
     if (excess := sum(map(len, contents)) - room) > 0:
         return too_many_timer_bytes(2 * TIMER_BYTES_MAX + excess)
     return tuple(map(TimerRecord, [stream_mark(timers.stream) for timers in every], contents))

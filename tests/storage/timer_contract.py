@@ -241,6 +241,46 @@ class TimerContract:
             "again",
         ]
 
+    @pytest.mark.parametrize("count", [0, 1], ids=["without events", "with events"])
+    @pytest.mark.parametrize("removal", ["erase", "delete"])
+    async def test_a_longer_batch_does_not_bring_back_a_removed_timer(
+        self, api: Any, order: str, removal: str, count: int
+    ) -> None:
+        first, second, old = [event()] * count, [event()] * count, timer("old")
+        await api.append(order, event())
+        with batch_handler():
+            await api.append(order, first, timers=[old])
+            await getattr(api, removal)(order)
+            await api.append(order, first + second, timers=[old, timer("new")])
+        assert await names(api, order) == ["new"]
+
+    async def test_a_longer_batch_does_not_replace_the_next_timer_of_a_name(
+        self, api: Any, order: str
+    ) -> None:
+        first, old = event(), timer("t", NOW)
+        with batch_handler():
+            await api.append(order, first, timers=[old])
+            await after_firing(api, order)
+            for data in ("next", "moved"):
+                await api.append(order, [], timers=[timer("t", data=data)])
+            pending = await api.timers(order)
+            await api.append(order, [first, event()], timers=[old])
+            assert await api.timers(order) == pending
+            await api.append(order, [first, event()], timers=[timer("t", data="new")])
+        assert [each.event.data for each in await api.timers(order)] == [b'"new"']
+
+    @pytest.mark.parametrize("count", [HISTORY_MAX + 44, TIMERS_MAX])
+    async def test_a_longer_batch_is_recognized_beyond_the_history(
+        self, api: Any, order: str, count: int
+    ) -> None:
+        first, timers = event(), [timer(f"t{n}") for n in range(count)]
+        with batch_handler():
+            await api.append(order, first, timers=timers)
+            for some in (timers[count // 2 :], timers[: count // 2]):
+                await api.append(order, [], cancel_timers=[each.name for each in some])
+            await api.append(order, [first, event()], timers=timers)
+        assert await names(api, order) == []
+
     async def test_merged_batches_make_only_the_missing_changes(self, api: Any, order: str) -> None:
         first, second = event(), event()
         with batch_handler():

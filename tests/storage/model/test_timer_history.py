@@ -25,6 +25,10 @@ def test_placing_changes_only_what_the_record_itself_did():
 def test_the_history_keeps_the_names_that_changed_last():
     lives = [Life(b"%08d" % n, ended_at=Place(n + 1, 0)) for n in range(2 * HISTORY_MAX)]
     full = packed(lives[:HISTORY_MAX])
-    assert with_lives(full, lives[:1]) == (packed([*lives[1:HISTORY_MAX], lives[0]]), None)
+    assert with_lives(full, lives[:1]) == (packed([*lives[1:HISTORY_MAX], lives[0]]), b"", None)
     for history, new in ((full, lives[HISTORY_MAX:]), (b"", lives)):
-        assert with_lives(history, new) == (packed(lives[HISTORY_MAX:]), lives[HISTORY_MAX - 1])
+        assert with_lives(history, new) == (
+            packed(lives[HISTORY_MAX:]),
+            packed(lives[:HISTORY_MAX]),
+            lives[HISTORY_MAX - 1],
+        )
