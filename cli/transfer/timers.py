@@ -3,9 +3,10 @@
 Each run of `export` ends with a line for every timer that was pending after its last event. These lines
 replace those of earlier runs, so `import` sets only the last ones, and only when all events are stored.
 
-A repeated import sets nothing twice. Its appends are retries of the earlier ones, and each also cancels the
-timers that it sets, so that the cluster reports those that have fired since. Each timer has its own append,
-which stays the same when the export grows, unless its stream has more timers than it can remember appends.
+A repeated import sets nothing twice. A stream remembers the timers that were imported into it. With
+release 0.4, it only recognizes a retry. So each timer has its own append, which stays the same when the
+export grows, unless its stream has more timers than it can remember appends. Each append also cancels the
+timers that it sets, so that the cluster reports those that have fired since.
 
 A run also has a line for each stream in which timers have fired or were cancelled, unless an earlier run
 has the same state. With it, the new cluster rejects a late cancellation, and a consumer group that handles
@@ -28,7 +29,7 @@ from allsource.cli.records import Place, Record
 from allsource.cli.transfer.completeness import LinesMissing
 from allsource.cli.transfer.destination import CALL_S, Destination, at_line
 from allsource.cli.transfer.lines import EndedTimers, EndedTimersLine, SectionEnd, TimerLine
-from allsource.client import Client, PendingTimer, Timer
+from allsource.client import AppendResult, Client, PendingTimer, Timer
 from allsource.client.client import timer_pages
 from allsource.cluster.protocol.requests import AppendRequest, ReadTimers, TimersPage
 from allsource.storage.concurrency.tasks import for_each
@@ -45,7 +46,13 @@ from allsource.storage.model.partition import check_name, check_stream_id, parti
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
 from allsource.storage.model.timer_records import REQUESTS_MAX
-from allsource.storage.model.timers import FIRED_MAX, FiredTimers, check_may_have_timers
+from allsource.storage.model.timers import (
+    FIRED_MAX,
+    FiredTimers,
+    cancellations_of,
+    check_may_have_timers,
+    timers_of,
+)
 from allsource.storage.model.times import as_microseconds, read_time
 
 _ENDED_LEFT_OUT = (
@@ -316,7 +323,7 @@ class InputTimers:
         while timers:
             new = [Timer(timer.name, timer.due, timer.event, timer.labels) for timer in timers]
             try:
-                result = await client.append(stream, [], timers=new, cancel_timers=names)
+                result = await _append_imported(client, stream, new, names)
             except TimerFired as error:
                 # A timer that is not due yet has only the name of the one that fired.
                 fired, now_us = error.details["names"], time.time_ns() // 1000
@@ -329,6 +336,19 @@ class InputTimers:
             else:
                 self.set_count += len(timers)
             return
+
+
+async def _append_imported(client: Client, stream: str, new: list[Timer], names: list[str]) -> AppendResult:
+    """Cancel these names and set the timers, except those that an earlier import has set."""
+    request = AppendRequest(
+        (),
+        timers=tuple(timers_of(stream, new)),
+        cancelled_timers=tuple(cancellations_of(stream, names)),
+        fired_timers=FiredTimers(stream, (), (), 0, ()),
+    )
+    with suppress(UpgradeRequired):
+        return await client._append_reserved(request, None)
+    return await client.append(stream, [], timers=new, cancel_timers=names)
 
 
 async def _cancel(client: Client, stream: str, timers: Collection[tuple[str, int]]) -> None:

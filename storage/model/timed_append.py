@@ -4,7 +4,8 @@
 result:
 
 1. An append with events is a retry if its event ids are known. Its timers are then ignored, because they
-   changed with the original. An append without events is a retry if its streams remember its key.
+   changed with the original. An append without events is a retry if its streams remember its key,
+   or all that it imports.
    Either is a conflict if the records show that the caller would be misled (`_unmade`, `_moved_back`).
 2. Its cancellations apply, unless a timer has fired. Then its new timers apply, unless a limit is exceeded.
    Those of its `repeated_timers` that were already set are left as they are.
@@ -68,6 +69,8 @@ def with_timers(request: AppendRequest, decision: Decision, log: DecisionLog, no
         return _firing(request, request.firing, decision, log) if type(decision) is NewAppend else decision
     streams = timed_streams(request)
     key = b"" if request.parts else _key_of(request)
+    if key and (place := _place_of_import(request, log)) is not None:
+        return DuplicateIds(place)
     if key and key in (record := log.timers(streams[0]))[0].requests:
         later = record[0].requests[::-1].index(key)
         return _moved_back(request, streams[0], later, log) or DuplicateIds(record[1])
@@ -95,12 +98,21 @@ class _Asked:
         """Whether it surely changes nothing, so that the stream's record need not be decoded."""
         return not (self.new or self.imported or log.may_have_timers(stream, self.cancelled))
 
+    def import_keys(self) -> dict[str, bytes]:
+        """The digests of what an import stores: its timers by name, or else the state of the ended ones."""
+        keys = {name: timer_records.import_key(timer) for name, timer in self.new.items()}
+        return keys or {"": key_of(self.imported)}
+
     def applied(self, timers: StreamTimers, now_us: int) -> StreamTimers | Rejected:
-        if self.imported is not None:
-            timers = timer_records.with_imported(timers, self.imported)
         made: set[str] = set()
+        if self.imported is not None:
+            keys = self.import_keys()
+            made = {name for name in self.new if keys[name] in timers.imported}
+            timers = timer_records.remembering_import(timers, keys.values())
+            if not self.new:
+                timers = timer_records.with_imported(timers, self.imported)
         if self.repeated:
-            made = timer_records.was_set(timers, self.repeated.values(), is_repetition=self.is_repetition)
+            made |= timer_records.was_set(timers, self.repeated.values(), is_repetition=self.is_repetition)
         after = timer_records.cancelled(timers, dict.fromkeys(n for n in self.cancelled if n not in made))
         new = [timer for name, timer in self.new.items() if name not in made]
         return (
@@ -154,6 +166,15 @@ def _asked_in(request: AppendRequest) -> dict[str, _Asked]:
     return asked
 
 
+def _place_of_import(request: AppendRequest, log: DecisionLog) -> Place | None:
+    """The place of the stream's record, if the request imports only what that remembers."""
+    if request.fired_timers is None or request.marks or len(asked := _asked_in(request)) > 1:
+        return None
+    stream = request.fired_timers.stream
+    timers, place = log.timers(stream)
+    return place if all(key in timers.imported for key in asked[stream].import_keys().values()) else None
+
+
 def _changing(
     request: AppendRequest, decision: NewAppend, key: bytes, log: DecisionLog, now_us: int
 ) -> Decision:
@@ -195,7 +216,8 @@ def _key_of(request: AppendRequest) -> bytes:
     cancelled = [each[:2] if request.timers else each for each in request.cancelled_timers]
     timers = [timer._replace(chunks=()) for timer in request.timers]
     events = [unpack_chunks(timer.chunks) for timer in request.timers]
-    imported = [request.fired_timers] if request.fired_timers else []  # stored keys of 0.4 must stay valid
+    # The keys that 0.4 has stored must stay valid, also those of its imports.
+    imported = [request.fired_timers] if request.fired_timers and not timers else []
     return key_of(timers, events, cancelled, request.marks, request.checks, *imported)
 
 

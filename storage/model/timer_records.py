@@ -62,6 +62,8 @@ COUNT_MARK, FROM_MARK = f"{TIMER_MARKS}count", f"{TIMER_MARKS}from"
 
 REQUESTS_MAX = 256
 """How many appends without events a stream remembers, to recognize a retry."""
+IMPORTED_MAX = 2 * TIMERS_MAX
+"""How many imported timers and states of ended timers a stream remembers."""
 
 _DIGEST_CHARS = 32
 _MARKS_BYTES = 200
@@ -96,6 +98,8 @@ class StreamTimers(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The history has every name that changed after this place."""
     former: bytes = b""
     """The digests of the last timers that left the history, oldest first. They outlast a deletion."""
+    imported: bytes = b""
+    """The digests of what imports stored last, oldest first. No other change displaces them."""
 
 
 _FIELDS_BEFORE_HISTORY = StreamTimers.__struct_fields__.index("history")
@@ -236,10 +240,10 @@ def _digest_of(setting: bytes) -> bytes:
 def _with_former(timers: StreamTimers, settings: Sequence[bytes], count: int) -> StreamTimers:
     """The timers with further `former` ones. Each record stores them again, so they exceed `HISTORY_MAX`
     only in a stream that has had more timers at once; it has `count` now."""
-    if not settings:
+    if not (new := [each for each in map(_digest_of, settings) if each not in timers.imported]):
         return timers
     size = max(KEY_BYTES * (TIMERS_MAX if count > HISTORY_MAX else HISTORY_MAX), len(timers.former))
-    return replace(timers, former=(timers.former + b"".join(map(_digest_of, settings)))[-size:])
+    return replace(timers, former=(timers.former + b"".join(new))[-size:])
 
 
 def _with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
@@ -384,6 +388,19 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
         fired=tuple(fired[-FIRED_MAX:]),
         history=timer_history.packed(lives.values()),
     )
+
+
+def import_key(timer: SetTimer) -> bytes:
+    """The digest by which `StreamTimers.imported` holds a timer."""
+    return _digest_of(setting_of(life_of(timer)))
+
+
+def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:
+    """The timers with these digests as the newest `imported` ones."""
+    earlier = [timers.imported[at : at + KEY_BYTES] for at in range(0, len(timers.imported), KEY_BYTES)]
+    new = dict.fromkeys(keys)
+    every = [*(key for key in earlier if key not in new), *new]
+    return replace(timers, imported=b"".join(every[-IMPORTED_MAX:]))
 
 
 def remembering(timers: StreamTimers, request_key: bytes) -> StreamTimers:

@@ -91,7 +91,8 @@ class CancelTimer(NamedTuple):
 class FiredTimers(NamedTuple):
     """In an import, the keys of a stream's names whose timers have fired, and of those that have been set
     again since. `ended` identifies its last timers that have fired or were cancelled. A request with the
-    same `number` and keys is a retry."""
+    same `number` and keys is a retry. In a request that sets timers of the stream, it only says that
+    those are imported."""
 
     stream: str
     keys: NameKeys

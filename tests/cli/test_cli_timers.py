@@ -14,6 +14,7 @@ from allsource import NewEvent, Timer, TimerFired
 from allsource.cli.transfer import export
 from allsource.config.load import load_settings
 from allsource.storage.model.events import BINARY
+from allsource.storage.model.timer_records import REQUESTS_MAX
 from allsource.storage.model.times import rfc3339
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
@@ -132,6 +133,29 @@ def test_a_continued_import_does_not_bring_back_timers_that_the_cluster_has_remo
     source.export()
     assert "3 timers set, 3 timers set earlier" in target.load()
     assert [each[1] for each in pending(target)] == ["new"] * 3
+
+
+@pytest.mark.parametrize("others", [0, REQUESTS_MAX], ids=["few timers", "many timers"])
+def test_a_repeated_import_changes_nothing_after_many_changes_of_timers(start, others):
+    source, target = start(), start()
+    fire(source, "a", "fired")
+    source.db.append("a", [], timers=[timer(name) for name in ("goes", "beat", *map(str, range(others)))])
+    source.export()
+    target.load()
+    target.db.append("a", [], timers=[timer("fired")])
+    target.db.append("a", [], cancel_timers=["goes", "fired"])
+    for number in range(REQUESTS_MAX + 2):
+        target.db.append("a", [], timers=[timer("beat", data=number)])
+    before = pending(target)
+    assert f"{others + 2} timers set earlier" in target.load()
+    assert pending(target) == before
+    assert not has_fired(target, "a", "fired")
+
+    source.db.append("a", [], timers=[timer("new")])
+    source.export()
+    target.load()
+    assert [each for each in pending(target) if each[1] != "new"] == before
+    assert len(pending(target)) == len(before) + 1
 
 
 def test_an_export_without_its_timer_lines_is_refused(start):
