@@ -19,7 +19,8 @@ A `DeletionLine` says what was removed from a stream so far. Each run of `export
 events. A gap in the versions of a stream therefore comes before the line that explains it.
 
 A `TimerLine` is a pending timer. Each run writes all of them last (`timers`). Before them, an
-`EndedTimersLine` says which timers of a stream have fired or were cancelled.
+`EndedTimersLine` says which timers of a stream have fired or were cancelled, and identifies those that
+were set.
 
 The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
 The cursor ends in `...` if the export was not finished there.
@@ -44,7 +45,7 @@ from allsource.storage.model.deletions import SKIP_MAX, DeletionState, merged
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.json_text import all_json
 from allsource.storage.model.partition import check_stream_id, tag_of
-from allsource.storage.model.timers import NameKeys, SettingKeys
+from allsource.storage.model.timers import FormerKeys, NameKeys, SettingKeys
 from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
@@ -142,11 +143,12 @@ class TimerLine(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class EndedTimers(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """What a stream remembers of its timers that are no longer pending (`FiredTimers`)."""
+    """What a stream remembers of the timers that were set in it (`FiredTimers`)."""
 
     stream: str
     fired: NameKeys
     history: SettingKeys
+    earlier: FormerKeys = b""
 
 
 class EndedTimersLine(msgspec.Struct, forbid_unknown_fields=True):

@@ -8,9 +8,9 @@ release 0.4, it only recognizes a retry. So each timer has its own append, which
 export grows, unless its stream has more timers than it can remember appends. Each append also cancels the
 timers that it sets, so that the cluster reports those that have fired since.
 
-A run also has a line for each stream in which timers have fired or were cancelled, unless an earlier run
-has the same state. With it, the new cluster rejects a late cancellation, and a consumer group that handles
-the events again does not set those timers again.
+A run also has a line for each stream that remembers timers, unless an earlier run has the same state. With
+it, the new cluster rejects a late cancellation, and a consumer group that handles the events again does not
+set those timers again, whether they had ended or were pending.
 """
 
 from __future__ import annotations
@@ -45,9 +45,10 @@ from allsource.storage.model.labels import labels_of
 from allsource.storage.model.partition import check_name, check_stream_id, partition_of, tag_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import Cursor, EventSource, Selection
-from allsource.storage.model.timer_records import REQUESTS_MAX
+from allsource.storage.model.timer_records import REQUESTS_MAX, key_of
 from allsource.storage.model.timers import (
     FIRED_MAX,
+    KEY_BYTES,
     FiredTimers,
     cancellations_of,
     check_may_have_timers,
@@ -97,7 +98,7 @@ async def pending_at(
                 return
             found.timers.extend(timer for timer in page.timers() if _is_selected(timer, selection))
             index = page.index if index is None else min(index, page.index)
-            if ended := [EndedTimers(*row) for row in page.fired if _has_stream(selection, row[0])]:
+            if ended := _ended_of(page, selection):
                 found.ended.extend(ended)
                 found.indexes[source.partition] = index
 
@@ -112,6 +113,20 @@ async def pending_at(
     found.timers.sort(key=lambda timer: timer.stream)
     found.ended.sort(key=lambda ended: ended.stream)
     return found
+
+
+def _ended_of(page: TimersPage, selection: Selection) -> list[EndedTimers]:
+    """What the selected streams remember, except the pending timers that the selection leaves out."""
+    omitted = {
+        (timer.stream, key_of(timer.name)) for timer in page.timers() if not _is_selected(timer, selection)
+    }
+    return [
+        EndedTimers(
+            stream, fired, tuple(k for k in history if (stream, k[:KEY_BYTES]) not in omitted), earlier
+        )
+        for stream, fired, history, earlier in page.fired
+        if _has_stream(selection, stream)
+    ]
 
 
 async def _position_before(client: Client, source: EventSource, number: int) -> int:
@@ -145,9 +160,8 @@ async def without_removed(
     async def remaining(ended: EndedTimers) -> EndedTimers:
         request = ReadTimers(partition_of(ended.stream, partitions), ended.stream, fired_after=0)
         page: TimersPage = await anext(timer_pages(client, request))
-        now = {key for _, fired, history in page.fired for key in (*fired, *history)}
-        fired, history = (tuple(filter(now.__contains__, keys)) for keys in (ended.fired, ended.history))
-        return EndedTimers(ended.stream, fired, history)
+        now = {key for row in page.fired for key in row[1]}
+        return msgspec.structs.replace(ended, fired=tuple(filter(now.__contains__, ended.fired)))
 
     return found._replace(
         timers=[timer for timer in found.timers if timer.stream not in streams or timer.event.id in ids],
@@ -181,12 +195,14 @@ def _replacing(earlier: FiredTimers | None, ended: EndedTimers) -> FiredTimers:
     """What to import for a line, given the result for the earlier lines of its stream. The result stays the
     same while the state does, so that a continued import is a retry."""
     if earlier is None:
-        return FiredTimers(ended.stream, ended.fired, (), 0, ended.history)
-    if (earlier.keys, earlier.ended) == (ended.fired, ended.history):
+        return FiredTimers(ended.stream, ended.fired, (), 0, ended.history, ended.earlier)
+    if (earlier.keys, earlier.ended, earlier.earlier) == (ended.fired, ended.history, ended.earlier):
         return earlier
     fired = set(ended.fired)
     former = tuple(key for key in (*earlier.former_keys, *earlier.keys) if key not in fired)
-    return FiredTimers(ended.stream, ended.fired, former[-FIRED_MAX:], earlier.number + 1, ended.history)
+    return FiredTimers(
+        ended.stream, ended.fired, former[-FIRED_MAX:], earlier.number + 1, ended.history, ended.earlier
+    )
 
 
 def _timer_in(record: Record) -> PendingTimer:
@@ -344,7 +360,7 @@ async def _append_imported(client: Client, stream: str, new: list[Timer], names:
         (),
         timers=tuple(timers_of(stream, new)),
         cancelled_timers=tuple(cancellations_of(stream, names)),
-        fired_timers=FiredTimers(stream, (), (), 0, ()),
+        fired_timers=FiredTimers(stream, (), (), 0, (), b""),
     )
     with suppress(UpgradeRequired):
         return await client._append_reserved(request, None)

@@ -45,7 +45,7 @@ from allsource.storage.model.pages import read_from as read_from
 from allsource.storage.model.pages import until_of as until_of
 from allsource.storage.model.prefixes import Prefixes
 from allsource.storage.model.timer_records import StoredTimer, listed
-from allsource.storage.model.timers import NameKeys, PendingTimer, SettingKeys
+from allsource.storage.model.timers import FormerKeys, NameKeys, PendingTimer, SettingKeys
 
 Run = ChunkSlice
 """The released name."""
@@ -165,7 +165,7 @@ class ReadTimers(NamedTuple):
     `after` is the `next_after` of the previous page. With `by_time`, the streams are ordered by the time at
     which they are due, and one whose timers change meanwhile may be missed or repeated. `at_position` asks
     for the timers as they were when the partition ended with that position. `fired_after` asks for
-    `TimersPage.fired` too: 0 for all streams whose timers may have ended, or the `index` of an earlier
+    `TimersPage.fired` too: 0 for all streams that remember timers, or the `index` of an earlier
     page for the streams whose timers have changed since.
     """
 
@@ -269,14 +269,14 @@ class StreamsPage(NamedTuple):
 
 class TimersPage(NamedTuple):
     """Streams with their pending timers, as of the partition's position `last_position`. `next_after` is as
-    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys` and `.ended`, and
-    `index` is the last log index that the page covers completely."""
+    in `StreamsPage`. If asked for, `fired` has each stream's `FiredTimers.keys`, `.ended` and
+    `.earlier`, and `index` is the last log index that the page covers completely."""
 
     partition: Natural
     last_position: Natural
     streams: _Rows[tuple[str, _Rows[StoredTimer]]]
     next_after: str
-    fired: _Rows[tuple[str, NameKeys, SettingKeys]] = ()
+    fired: _Rows[tuple[str, NameKeys, SettingKeys, FormerKeys]] = ()
     index: Natural = 0  # type: ignore[assignment]  # a field, not tuple.index
 
     def timers(self) -> list[PendingTimer]:

@@ -95,7 +95,9 @@ def _of_cancellations(cancellations: Sequence[CancelTimer]) -> Cost:
 
 
 def _of_fired(fired: FiredTimers) -> Cost:
-    count = len(fired.keys) + len(fired.former_keys) + 3 * len(fired.ended)
+    count = (
+        len(fired.keys) + len(fired.former_keys) + 3 * len(fired.ended) + len(fired.earlier) // KEY_BYTES
+    )
     return Cost(label_bytes([[fired.stream]]) + (KEY_BYTES + 2) * count, ITEM_BYTES + NAME_BYTES * count)
 
 

@@ -43,7 +43,7 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import Natural, new_tuple, pack
 from allsource.storage.model.partition import TIMER_MARKS
-from allsource.storage.model.timer_history import HERE, Life, life_in, lives_in, setting_of, settings_in
+from allsource.storage.model.timer_history import HERE, Life, life_in, setting_of, settings_in
 from allsource.storage.model.timer_history import NOWHERE as NOWHERE
 from allsource.storage.model.timers import (
     FIRED_MAX,
@@ -237,10 +237,14 @@ def _digest_of(setting: bytes) -> bytes:
     return blake2b(setting, digest_size=KEY_BYTES).digest()
 
 
-def _with_former(timers: StreamTimers, settings: Sequence[bytes], count: int) -> StreamTimers:
+def _digests_in(joined: bytes) -> list[bytes]:
+    return [joined[at : at + KEY_BYTES] for at in range(0, len(joined) - KEY_BYTES + 1, KEY_BYTES)]
+
+
+def _with_former(timers: StreamTimers, digests: Iterable[bytes], count: int) -> StreamTimers:
     """The timers with further `former` ones. Each record stores them again, so they exceed `HISTORY_MAX`
     only in a stream that has had more timers at once; it has `count` now."""
-    if not (new := [each for each in map(_digest_of, settings) if each not in timers.imported]):
+    if not (new := [each for each in digests if each not in timers.former and each not in timers.imported]):
         return timers
     size = max(KEY_BYTES * (TIMERS_MAX if count > HISTORY_MAX else HISTORY_MAX), len(timers.former))
     return replace(timers, former=(timers.former + b"".join(new))[-size:])
@@ -248,7 +252,7 @@ def _with_former(timers: StreamTimers, settings: Sequence[bytes], count: int) ->
 
 def _with_lives(timers: StreamTimers, new: Sequence[Life], count: int) -> StreamTimers:
     history, left, dropped = timer_history.with_lives(timers.history, new)
-    timers = _with_former(timers, settings_in(left), count)
+    timers = _with_former(timers, map(_digest_of, settings_in(left)), count)
     if dropped is None:
         return replace(timers, history=history)
     last = dropped.set_at if dropped.ended_at == NOWHERE else dropped.ended_at
@@ -262,8 +266,7 @@ def without_history(timers: StreamTimers) -> StreamTimers:
 
 def _retiring_history(timers: StreamTimers) -> StreamTimers:
     """`without_history`, whose timers become `former` ones."""
-    new = [each for each in settings_in(timers.history) if _digest_of(each) not in timers.former]
-    return without_history(_with_former(timers, new, TIMERS_MAX))
+    return without_history(_with_former(timers, map(_digest_of, settings_in(timers.history)), TIMERS_MAX))
 
 
 def _ended(timers: StreamTimers, names: Collection[str], *, has_fired: bool = False) -> StreamTimers:
@@ -356,19 +359,20 @@ def after_deletion(timers: StreamTimers, command: Deletion) -> StreamTimers:
     return timers
 
 
-def may_have_ended(timers: StreamTimers) -> bool:
-    """Whether a timer of the stream may have fired or been cancelled."""
-    if timers.fired or (timers.history_after != NOWHERE and timers.revision > 1):
-        return True
-    return any(life.ended_at != NOWHERE for life in lives_in(timers.history))
+def remembers_timers(timers: StreamTimers) -> bool:
+    """Whether the record identifies a timer, or a timer may have fired or been cancelled."""
+    has_gap = timers.history_after != NOWHERE and timers.revision > 1
+    return has_gap or bool(timers.fired or timers.history or timers.former)
 
 
 def ended_in(timers: StreamTimers) -> tuple[bytes, ...]:
-    """The `FiredTimers.ended` of a stream."""
+    """The `FiredTimers.ended` of a stream. It omits the pending copies that an import has set, whose
+    originals are `former` timers."""
+    pending = {key_of(timer.name) for timer in timers.pending} if timers.imported else set()
     return tuple(
-        life.name_key + life.id_key + life.due_key
-        for life in lives_in(timers.history)
-        if life.id_key and life.ended_at != NOWHERE
+        setting
+        for setting in settings_in(timers.history)
+        if setting[:KEY_BYTES] not in pending or _digest_of(setting) not in timers.imported
     )
 
 
@@ -383,6 +387,8 @@ def with_imported(timers: StreamTimers, imported: FiredTimers) -> StreamTimers:
         name, event_id, due = keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]
         if name not in pending:
             lives[name] = Life(name, event_id, due, NOWHERE, HERE, name in has_fired)
+    displaced = [_digest_of(keys) for keys in imported.ended if keys[:KEY_BYTES] in pending]
+    timers = _with_former(timers, [*_digests_in(imported.earlier), *displaced], TIMERS_MAX)
     return replace(
         _retiring_history(timers),
         fired=tuple(fired[-FIRED_MAX:]),
@@ -397,9 +403,8 @@ def import_key(timer: SetTimer) -> bytes:
 
 def remembering_import(timers: StreamTimers, keys: Iterable[bytes]) -> StreamTimers:
     """The timers with these digests as the newest `imported` ones."""
-    earlier = [timers.imported[at : at + KEY_BYTES] for at in range(0, len(timers.imported), KEY_BYTES)]
     new = dict.fromkeys(keys)
-    every = [*(key for key in earlier if key not in new), *new]
+    every = [*(key for key in _digests_in(timers.imported) if key not in new), *new]
     return replace(timers, imported=b"".join(every[-IMPORTED_MAX:]))
 
 

@@ -41,6 +41,8 @@ SettingKeys = Annotated[
     Meta(max_length=HISTORY_MAX),
 ]
 """For each timer, the keys of its name, of its event's id and of its time or delay."""
+FormerKeys = Annotated[bytes, Meta(max_length=KEY_BYTES * TIMERS_MAX)]
+"""The digests of the timers that have left a stream's history, joined."""
 
 
 class Timer(NamedTuple):
@@ -90,15 +92,16 @@ class CancelTimer(NamedTuple):
 
 class FiredTimers(NamedTuple):
     """In an import, the keys of a stream's names whose timers have fired, and of those that have been set
-    again since. `ended` identifies its last timers that have fired or were cancelled. A request with the
-    same `number` and keys is a retry. In a request that sets timers of the stream, it only says that
-    those are imported."""
+    again since. `ended` identifies its last timers, and `earlier` those before. A pending one counts as
+    ended, because the import replaces it with a copy. A request with the same `number` and keys is a retry.
+    In a request that sets timers of the stream, it only says that those are imported."""
 
     stream: str
     keys: NameKeys
     former_keys: NameKeys
     number: Natural
     ended: SettingKeys
+    earlier: FormerKeys
 
 
 class Firing(NamedTuple):

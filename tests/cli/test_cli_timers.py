@@ -15,6 +15,7 @@ from allsource.cli.transfer import export
 from allsource.config.load import load_settings
 from allsource.storage.model.events import BINARY
 from allsource.storage.model.timer_records import REQUESTS_MAX
+from allsource.storage.model.timers import TIMERS_MAX
 from allsource.storage.model.times import rfc3339
 from allsource.storage.subscriptions.outputs import batch_handler
 from tests.storage.timer_contract import NEVER, NOW, after_firing, event, names, timer
@@ -250,6 +251,41 @@ def test_a_batch_that_is_handled_again_after_an_import_revives_no_timer(start):
             asyncio.run(handle_batch(target, stream, batch, [timers[stream]]))
             assert pending(target) == []
     assert [each.type for each in target.db.stream("fired")].count("Due") == 1
+
+
+@pytest.mark.parametrize("count", [1, TIMERS_MAX])
+def test_a_timer_that_was_pending_keeps_its_identity_in_each_import(start, count):
+    source, timers, first = start(), [timer(str(number)) for number in range(count)], event()
+    asyncio.run(handle_batch(source, "a", [first], timers))
+    for target in (start(), start()):
+        source.file.unlink(missing_ok=True)
+        source.export()
+        target.load()
+        before = target.db.timers("a")
+        assert len(before) == count
+        asyncio.run(handle_batch(target, "a", [first, event()], timers))
+        assert target.db.timers("a") == before
+        source = target
+
+
+@pytest.mark.parametrize("removal", ["erase", "delete"])
+def test_an_import_knows_the_timers_that_a_deletion_has_removed(start, removal):
+    source, target, old = start(), start(), timer("old")
+    source.db.append("a", event(), timers=[old])
+    getattr(source.db, removal)("a")
+    source.export()
+    target.load()
+    asyncio.run(handle_batch(target, "a", [], [old, timer("new")]))
+    assert [each[1] for each in pending(target)] == ["new"]
+
+
+def test_a_pending_timer_that_an_export_leaves_out_can_be_set_after_the_import(start):
+    source, target, timers = start(), start(), [timer("t")]
+    source.db.append("a", event(), timers=timers)
+    source.export("--type", "Placed")
+    target.load()
+    asyncio.run(handle_batch(target, "a", [], timers))
+    assert [each[1] for each in pending(target)] == ["t"]
 
 
 def test_an_export_without_its_ended_timers_is_refused(start):

@@ -27,7 +27,7 @@ from allsource.cluster.protocol.requests import (
     TimersPage,
 )
 from allsource.storage.model.group_filter import GroupFilter
-from allsource.storage.model.timer_records import ended_in, may_have_ended
+from allsource.storage.model.timer_records import ended_in, remembers_timers
 from allsource.storage.reading.backlog import Backlog
 from allsource.storage.reading.ids import IdLookup
 from allsource.storage.reading.reader import LogReader
@@ -118,9 +118,9 @@ class Pages(LogReader):
         if (after := request.fired_after) is None:
             return TimersPage(partition, last, pending, next_after)
         fired = [
-            (each.stream, each.fired, ended_in(each))
+            (each.stream, each.fired, ended_in(each), each.former)
             for each, index in streams
-            if index > after and (after or may_have_ended(each))
+            if index > after and (after or remembers_timers(each))
         ]
         return TimersPage(partition, last, pending, next_after, tuple(fired), point.whole_index)
 

@@ -173,7 +173,10 @@ REQUESTS: list[Request] = [
         cancelled_timers=(CancelTimer("order-1", "reminder", b"an id of 16 byte"),),
     ),
     AppendRequest((), partition=3, firing=Firing(7)),
-    AppendRequest((), fired_timers=FiredTimers("order-1", (b"8 bytes!",), (b"an older",), 2, (bytes(24),))),
+    AppendRequest(
+        (),
+        fired_timers=FiredTimers("order-1", (b"8 bytes!",), (b"an older",), 2, (bytes(24),), b"a digest"),
+    ),
     AppendRequest((), repeated_timers=(("order-1", "payment"),)),
     ReadTimers(3, at_position=9, fired_after=0),
 ]
@@ -217,7 +220,7 @@ RESULTS: list[Result | AllsourceError] = [
     TimersPage(
         3, 9, (("order-1", (StoredTimer("payment", 5, (bytes(16), "T", b"1", b"", 0), ("a",)),)),), "a"
     ),
-    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),)),), 12),
+    TimersPage(3, 9, (), "", (("order-1", (b"8 bytes!",), (bytes(24),), b"a digest"),), 12),
 ]
 
 

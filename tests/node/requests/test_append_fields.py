@@ -54,7 +54,7 @@ FIELDS = {
     "firing": Field(Firing(), None, False),  # the service takes it from no caller
     "condition_history": Field(7, None, False),
     "fired_timers": Field(
-        FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, ()), "append", False
+        FiredTimers("other", (bytes(8),) * 1000, (bytes(8),) * 1000, 1, (), bytes(8000)), "append", False
     ),
     "repeated_timers": Field(tuple(("other", name) for name in NAMES), None, False),
 }
