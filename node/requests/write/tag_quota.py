@@ -12,11 +12,11 @@ from hashlib import blake2b
 
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.decision import DecisionLog
-from allsource.storage.model.entry import Mark, NewAppend, append_with
+from allsource.storage.model.entry import Append, Mark, NewAppend, append_with
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.part_labels import label_bytes
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, SYSTEM_PREFIX, tag_of
-from allsource.storage.model.timer_records import timers_in
+from allsource.storage.model.timer_records import StreamTimers, stream_mark_of, timers_in
 
 LIMIT = "tag_bytes"
 
@@ -33,7 +33,27 @@ def charge_quota(
     new: NewAppend, user: str, bytes_max: int, marks: DecisionLog, request: AppendRequest | None = None
 ) -> NewAppend:
     """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
-    exceed `bytes_max`. The timers that its `request` changes count now, and not when they fire."""
+    exceed `bytes_max`. The timers that its `request` changes count now, and not when they fire.
+
+    Cancellations alone are never denied. If they find no pending timer, their record only recognizes a
+    retry. It is left out if it does not fit, so that it cannot be stored without limit."""
+    if request is None or request.parts or request.timers or request.fired_timers or not new.append.timers:
+        return _charged(new, user, bytes_max, marks, request)
+    if any(_removes_timers(timers_in(record.content), marks) for record in new.append.timers):
+        return new
+    try:
+        return _charged(new, user, bytes_max, marks, request)
+    except AccessDenied:
+        return NewAppend(Append((), tuple(m for m in new.append.marks if not stream_mark_of(m.name))), ())
+
+
+def _removes_timers(after: StreamTimers, log: DecisionLog) -> bool:
+    return len(after.pending) < len(log.timers(after.stream)[0].pending)
+
+
+def _charged(
+    new: NewAppend, user: str, bytes_max: int, marks: DecisionLog, request: AppendRequest | None
+) -> NewAppend:
     added: dict[str, int] = {}
     for part in new.append.parts:
         if part.first_tag_number:
@@ -69,7 +89,5 @@ def _timer_bytes(new: NewAppend, request: AppendRequest, log: DecisionLog) -> It
     with_new = {timer.stream for timer in request.timers}
     for record in new.append.timers:
         after = timers_in(record.content)
-        if (tag := tag_of(after.stream)) and (
-            after.stream in with_new or len(after.pending) == len(log.timers(after.stream)[0].pending)
-        ):
+        if (tag := tag_of(after.stream)) and (after.stream in with_new or not _removes_timers(after, log)):
             yield tag, len(record.content)

@@ -181,4 +181,21 @@ def test_the_quota_counts_what_timers_store_and_lets_them_be_cancelled():
         )
     ]
     path.settle()
-    assert [type(answer) for [answer] in asked] == [AccessDenied, AppendResult, AccessDenied, AppendResult]
+    assert [type(answer) for [answer] in asked] == [AccessDenied, *[AppendResult] * 3]
+
+
+def test_a_cancellation_without_effect_succeeds_at_the_quota_and_stores_no_record():
+    path = WritePath(tag_bytes=400)
+
+    def records_after(*appends):
+        answers = path.ask(append_request("appends", appends, compress=False), user="ada")[1]
+        path.settle()
+        assert [type(answer) for answer in answers] == [AppendResult]
+        return [reading.timers_at(path.storage, answers[0].partition, each)[0].revision for each in streams]
+
+    streams = "a{x}", "b{x}"
+    idle, cancellation = (StreamAppend(stream, [], cancel_timers=["t"]) for stream in streams)
+    assert records_after(StreamAppend("b{x}", [], timers=[timer("t", data="x" * 260)])) == [0, 1]
+    assert records_after(idle) == [0, 1]
+    assert records_after(idle, cancellation) == [1, 2], "the first stream remembers the request"
+    assert records_after(cancellation) == [1, 2]
