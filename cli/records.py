@@ -27,6 +27,10 @@ _DEPTH_MAX = 100_000
 """Deeper than any parser accepts."""
 _EMPTY_ARRAYS_MAX = 200_000
 """The limit for consecutive empty arrays. The size limit alone would take a minute to end endless ones."""
+_DELETION = b'{"deletion":{'
+DELETION_BYTES_MAX = 256 << 20
+"""The limit for a deletion line of an export. It lists all erased ranges of a stream, and many appends
+apply it."""
 
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -63,8 +67,8 @@ class _After(Enum):
 
 
 class Splitter:
-    """Splits UTF-8 text into records of at most `bytes_max` bytes. `line` is the line that it has
-    reached, and `is_blank` says that it has seen only white space."""
+    """Splits UTF-8 text into records of at most `bytes_max` bytes, except deletions. `line` is the line
+    that it has reached, and `is_blank` says that it has seen only white space."""
 
     def __init__(self, bytes_max: int) -> None:
         self.line = 1
@@ -92,7 +96,7 @@ class Splitter:
             place = Place(self.line, self._item + 1 if self._array else 0)
             end = self._end_of_record(text, at, place, last=last)
             if (end or len(text)) - at > self._bytes_max:
-                raise self._too_large(f"{place} is too large: it has")
+                self._check_large(text.startswith(_DELETION, at), (end or len(text)) - at, place)
             if not end and last:
                 raise InvalidRequest(f"{place}: the input is cut off, or this object lacks its end")
             if not end:
@@ -186,6 +190,14 @@ class Splitter:
             at = stop + 1
         self._scanned, self._depth = at - start, depth
         return 0
+
+    def _check_large(self, is_deletion: bool, size: int, place: Place) -> None:
+        """Raise `TooLarge` for a record above `bytes_max`, unless it is a deletion within its own limit."""
+        if not is_deletion:
+            raise self._too_large(f"{place} is too large: it has")
+        if size > DELETION_BYTES_MAX:
+            message = f"{place} is too large: a deletion can have at most {DELETION_BYTES_MAX:,} bytes"
+            raise TooLarge(message, limit=DELETION_BYTES_MAX)
 
     def _too_large(self, what: str) -> TooLarge:
         return TooLarge(

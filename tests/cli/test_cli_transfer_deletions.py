@@ -9,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from allsource import AccessDenied, BlockingClient, NewEvent, RetentionPolicy
+from allsource.cli import records
+from allsource.cli.transfer import load
 from allsource.storage.model.partition import deletions_stream
 from tests.node.users import grant, token_of
 from tests.support.transfers import starting
@@ -432,3 +434,16 @@ def test_tail_and_export_take_several_prefixes(source):
     lines = source.file.read_text()
     assert (lines.count('"b"'), lines.count('"ab"'), lines.count('"c"')) == (0, 1, 3)
     assert source.run("export", source.file, *prefixes[:2])[0] != 0
+
+
+@pytest.mark.parametrize("options", [(), ("--sort",)], ids=["plain", "sorted"])
+def test_a_deletion_line_can_be_larger_than_an_append(source, target, monkeypatch, options):
+    source.add("s", *range(600))
+    source.db.erase("s", range(1, 600, 2))
+    source.export()
+    monkeypatch.setattr(load, "text_bytes_max", lambda limits: 1000)
+    with monkeypatch.context() as patch:
+        patch.setattr(records, "DELETION_BYTES_MAX", 2000)
+        assert "a deletion can have at most 2,000 bytes" in target.load(*options, status=1)
+    target.load(*options)
+    assert target.state("s") == source.state("s")
