@@ -52,3 +52,6 @@ def pytest_configure(config: pytest.Config) -> None:
     # Tests that interrupt a child would then wait forever.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The same holds for SIGHUP under nohup. A handler that does nothing is not inherited.
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
