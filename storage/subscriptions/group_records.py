@@ -153,14 +153,20 @@ def defining(definition: Definition, *, paused: bool) -> list[NewEvent]:
     return [created, NewEvent.json(PAUSED)] if paused else [created]
 
 
-async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event, None]:
-    """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
-    first = 1
+async def newest_deletion(store: GroupReader, links: str) -> Event | None:
+    """The newest `DELETED` among a group's links, if any."""
     with suppress(NotFound):
         async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as events:
             async for deleted in events:
-                first = deleted.version
-                break
+                return deleted
+    return None
+
+
+async def links_that_count(store: GroupReader, links: str) -> AsyncGenerator[Event, None]:
+    """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
+    deleted = await newest_deletion(store, links)
+    first = 1 if deleted is None else deleted.version
+    with suppress(NotFound):
         async with aclosing(store.stream(links, from_version=first)) as events:
             async for link in events:
                 yield link

@@ -84,6 +84,7 @@ async def claim(  # noqa: C901
     check_new: Callable[[], Awaitable[None]] | None = None,
     only_new: bool = False,
     lineage: Lineage = (),
+    begin_new: Callable[[], Awaitable[int]] | None = None,
 ) -> Claim:
     """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
     if another member was first, and the errors of the client's calls. `prefix` selects the streams that the
@@ -93,7 +94,7 @@ async def claim(  # noqa: C901
     looked for the end again would skip newer events. Until it is stored, a second mark holds the claim's
     generation, which tells other members that the group has not started. The next generation stores the
     start. With a table, the group has started when the table has, so an empty table of a started group was
-    emptied on purpose.
+    emptied on purpose. `begin_new` replaces `begin` in a group that has not started.
 
     After a restore, a table or another mark can have a higher generation than the position. `above` is
     the generation that fenced this member last, so the second attempt succeeds. `check_new` can raise
@@ -139,9 +140,9 @@ async def claim(  # noqa: C901
     if is_new:
         await take(Mark(deleted_mark(group), generation, 0))
         if table is None:
-            position = await begin()
+            position = await (begin_new or begin)()
         else:
-            position = await _place_in(table, group, partition, generation, begin)
+            position = await _place_in(table, group, partition, generation, begin_new or begin)
         generation += 1
     parking = await take()
     suspect = attempted_position(tried.position) if tried.position % ATTEMPTS_BASE != _ENDED else 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -29,13 +30,14 @@ from allsource.storage.model.arguments import NUMBER_MAX, describe_value, is_asy
 from allsource.storage.model.errors import (
     EventsDeleted,
     InvalidRequest,
+    NotFound,
     OutcomeUnknown,
     Unavailable,
     WrongExpectedVersion,
 )
 from allsource.storage.model.events import Event
 from allsource.storage.model.group_filter import Activity, Definition, decide_filter
-from allsource.storage.model.groups import stream_of_group
+from allsource.storage.model.groups import DELETED, PAUSED, stream_of_group
 from allsource.storage.subscriptions.group_records import defining, read_definition
 from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.storage.subscriptions.subscription import OnDeleted
@@ -45,6 +47,8 @@ VACANT_BEATS = 4
 """A group without holders for this many heartbeats has no members. A new coordinator assigns sooner."""
 RELEASE_BEATS = 3
 """For this many heartbeats, a rebuild waits until the members have released their partitions."""
+NOTICE_BEATS = 2
+"""Within this many heartbeats, the members of a deleted group create it again."""
 _START_CHECK_S = 2.0
 """How long a member with `start="end"` looks for partitions without a position in an existing group."""
 LEAVING_S = 2.0
@@ -312,17 +316,39 @@ class Consumer(Generic[_H]):
         seconds, or wait for a resume, and an end that was found then would skip the events in between."""
         options = self._options
         if options.start == "end":
-            stored = await persist(partial(read_definition, self._access.store, options.group), self._stop)
+            has_filter = await persist(self._has_filter, self._stop)
+            continues = has_filter or await persist(self._outlives_deletion, self._stop)
             # A group with a filter can lack positions too, as after a deletion while it had members. But it
             # usually has them, and an unavailable partition must not keep the member from the others.
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if stored.filter is None else _START_CHECK_S):
+                async with asyncio.timeout(_START_CHECK_S if has_filter else None):
                     workers = map(self._worker, range(self._partition_count))
-                    storing = [worker.store_start(self._stop) for worker in workers]
+                    storing = [worker.store_start(self._stop, continues=continues) for worker in workers]
                     for error in await asyncio.gather(*storing, return_exceptions=True):
                         if error is not None:
                             raise error
         self._has_start = True
+
+    async def _outlives_deletion(self) -> bool:
+        """Whether the group was deleted, and has other members that continue from there. Those of a paused
+        group hold no partitions, and show only by creating the group again."""
+        store, group = self._access.store, self._options.group
+        try:
+            newest = (await store.read_stream(stream_of_group(group), limit=2, backward=True)).events
+        except NotFound:
+            return False
+        wait_s = 0.0
+        if [event.type for event in newest] == [DELETED, PAUSED]:
+            wait_s = NOTICE_BEATS * BEAT_S - max(0.0, time.time() - newest[0].timestamp_us / 1e6)
+        end = time.monotonic() + wait_s
+        while not ((await self._access.beat(group)).holders or await self._has_filter()):
+            if time.monotonic() >= end or self._stop.is_set():
+                return False
+            await pause(BEAT_S / 10, self._stop)
+        return True
+
+    async def _has_filter(self) -> bool:
+        return (await read_definition(self._access.store, self._options.group)).filter is not None
 
     async def _beat(self, check: FilterCheck) -> MemberShare:
         behind = sum([worker.behind for worker in self._held.values()])

@@ -59,7 +59,7 @@ from allsource.storage.model.notices import Notice
 from allsource.storage.model.partition import partition_of
 from allsource.storage.model.printable import pluralize
 from allsource.storage.model.subscriptions import EventSource, write_cursor
-from allsource.storage.subscriptions.group_records import read_definition
+from allsource.storage.subscriptions.group_records import newest_deletion, read_definition
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25
@@ -173,14 +173,14 @@ class PartitionWorker:
         with suppress(PartitionLost):  # that claim is newer than this call
             await self._claimed()
 
-    async def store_start(self, stop: asyncio.Event) -> None:
+    async def store_start(self, stop: asyncio.Event, *, continues: bool) -> None:
         """Give the group a position here, unless it has one or `stop` is set. A permanent error is left to
-        the member that is assigned the partition, which records it."""
+        the member that is assigned the partition, which records it. For `continues`, see `_claimed`."""
         self._given_up = stop
         with suppress(AlreadyStarted, RetryAbandoned, HandlerFailed):
             while not stop.is_set():
                 try:
-                    await self._claimed(only_new=True)
+                    await self._claimed(only_new=True, continues=continues)
                 except PartitionLost as lost:  # the other member may end before it has stored a start
                     self.fenced_by = max(self.fenced_by, lost.details.get("generation", 0))
                     await pause(FIRST_S, stop)
@@ -274,7 +274,8 @@ class PartitionWorker:
         if self._claim.crashes or not self.attempts.is_careful:
             self._isolation.unchecked.discard(self)
 
-    async def _claimed(self, *, only_new: bool = False) -> Claim:
+    async def _claimed(self, *, only_new: bool = False, continues: bool = True) -> Claim:
+        """With `continues`, a deleted group has had members ever since, so its "end" is the deletion."""
         options, partition = self._options, self.source.partition
         self.lineage = await persist(lambda: self._feed.lineage(self.source), self._given_up)
         table = options.table
@@ -284,8 +285,14 @@ class PartitionWorker:
         async def begin() -> int:
             return await first_of(self._feed, self.source, options.start) - 1
 
+        async def begin_new() -> int:
+            # The deletion has appended this link to the partition, atomically with its marks.
+            is_fixed = continues and options.start == "end"
+            deletion = await newest_deletion(self._store, self._links) if is_fixed else None
+            return await begin() if deletion is None else deletion.position
+
         take = partial(claim, self._store, options.group, partition, table, begin, options.selection.prefix)
-        take = partial(take, lineage=self.lineage)
+        take = partial(take, lineage=self.lineage, begin_new=begin_new)
         try:
             claimed = await persist(
                 lambda: take(above=self.fenced_by, check_new=self._check_new, only_new=only_new),

@@ -223,8 +223,24 @@ async def test_the_end_is_stored_before_a_join_returns(client, http):
     assert sorted(await member.take(len(STREAMS))) == STREAMS
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_member_at_the_end_gets_the_events_after_the_deletion_of_its_group(
+    client, http, ordered, monkeypatch
+):
+    monkeypatch.setattr(consumer, "BEAT_S", 0.5)  # the events arrive before its next claims
+    await fill(client, "s-0", "old")
+    member = await join(http, ordered=ordered, **{"from": "end"})
+    await until_members(client, 1)
+    await client.group("g").pause()
+    await until_members(client, 0)
+    await client.group("g").delete()
+    for stream in STREAMS:
+        await fill(client, stream, stream)
+    assert sorted(await member.take(len(STREAMS))) == STREAMS
+
+
 async def test_a_join_fails_if_the_end_is_not_stored_in_time(http, monkeypatch):
-    async def never(worker, stop):
+    async def never(worker, stop, continues):
         await stop.wait()
 
     monkeypatch.setattr(partition_worker.PartitionWorker, "store_start", never)
